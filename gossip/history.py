@@ -15,7 +15,7 @@ import json
 import mmap
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -530,3 +530,11 @@ def accepted_again_line(event: Event) -> str:
     if "peer" in event:
         return f"the model of member {event['peer']} is near the others' again, and its updates are accepted"
     return "the other members accept this one's updates again"
+
+
+def probability_lines(result: Mapping[str, Any]) -> list[str]:
+    """Format a result's log loss and AUC as a line of a summary, if it has them."""
+    if result.get("log_loss") is None:
+        return []
+    auc = f", AUC {result['auc']:.3f}" if result.get("auc") is not None else ""
+    return [f"log loss {result['log_loss']:.4f}{auc}"]

@@ -1,7 +1,7 @@
 """Compares gossip's interfaces for PyTorch, JAX and Keras on one MLP, with live members on this machine.
 
 accuracy   Three members have different classes of MNIST. The third joins at a tenth of the run. The second is killed at
-           a third, and started again. All must end with one digest.
+           a third, and is back at 40 %. All must end with one digest.
 cost       A member's time for a step and its peak memory, beside the plain loop's. It and its peer have one core each,
            and other classes. The plain loop also runs beside a second one. Needs Linux.
 """
@@ -60,16 +60,22 @@ def read_when(task: Task, process: subprocess.Popen[bytes], name: str, is_ready:
 def accuracy(interface: str, optimizer: str, seed: int, steps: int) -> float:
     with temporary_folder() as folder, contextlib.ExitStack() as stack:
         first = Task(interface, str(folder / "0"), [64], optimizer, 32, steps, seed, members=3, step_s=0.025)
-        processes = [stack.enter_context(running(first))]
+        killed, late, back = (
+            replace(first, folder=str(folder / str(number)), number=number, ticket_file=str(folder / name))
+            for number, name in ((1, "first"), (2, "late"), (1, "back"))
+        )
+        processes = [stack.enter_context(running(task)) for task in (first, late, back, killed)]
         ticket = read_when(first, processes[0], "ticket")
-        tasks = [first, *(replace(first, folder=str(folder / str(n)), number=n, ticket=ticket) for n in (1, 2))]
-        processes.append(stack.enter_context(running(tasks[1])))
-        read_when(first, processes[0], "progress", lambda text: float(text) > 0.1)
-        processes.append(stack.enter_context(running(tasks[2])))
-        read_when(first, processes[0], "progress", lambda text: float(text) > 1 / 3)
-        processes[1].kill()
-        processes[1].wait()
-        processes[1] = stack.enter_context(running(tasks[1]))
+        for task, process in zip((late, back, killed), processes[1:], strict=True):
+            read_when(task, process, f"{Path(task.ticket_file).name}.awaited")
+        for task, progress in (killed, 0.0), (late, 0.1), (None, 1 / 3), (back, 0.4):
+            if progress:
+                read_when(first, processes[0], "progress", lambda text, progress=progress: float(text) > progress)
+            if task is None:
+                processes.pop().kill()
+            else:
+                Path(task.ticket_file).write_text(ticket)
+        tasks = first, late, back
         results = [json.loads(read_when(*pair, "result.json")) for pair in zip(tasks, processes, strict=True)]
     if len({result["digest"] or number for number, result in enumerate(results)}) > 1:
         raise RuntimeError(f"the members have different models: {results}")
@@ -82,8 +88,10 @@ def cost(interface: str, optimizer: str, parameters: int, batch: int, seconds: f
         first = Task(interface, str(folder / "0"), widths, optimizer, batch, 10**5, 1, members=2, rate_share=0.05)
         first = replace(first, is_plain=is_plain, seconds=seconds)
         with running(first, core=0) as process:
-            ticket = "" if is_plain else read_when(first, process, "ticket")
-            with running(replace(first, folder=str(folder / "1"), number=1, ticket=ticket, seconds=1e6), core=1):
+            ticket_file = "" if is_plain else str(folder / "0" / "ticket")
+            with running(
+                replace(first, folder=str(folder / "1"), number=1, ticket_file=ticket_file, seconds=1e6), core=1
+            ):
                 return json.loads(read_when(first, process, "result.json"))
 
 

@@ -308,26 +308,39 @@ def suggest_experiment(
         read_options: The values of --schema and --group.
     """
     from gossip.data.sources.preparing import ImageOptions
-    from gossip.models.portable import read
-    from gossip.runs.trained_model import model_file
+    from gossip.data.sources.schema import INFER
+    from gossip.runs.continuing import can_be_continued, continued_settings, prepare_continuation
+    from gossip.runs.trained_model import model_file, open_model
     from gossip.spec import from_table
     from gossip.spec.experiment import name_of, with_suggested_head
+    from gossip.spec.members_data import Own
     from gossip.spec.own_data import format_experiment_file, image_options_for_model, is_prepared, suggest_settings
 
     model = model_file(init) if init else None
+    initial_model = open_model(init) if init else None
     options = ImageOptions()
-    if model:
-        initial_model = read(model)
-        options = image_options_for_model(initial_model)
-        backbone = _initial_model_backbone(initial_model, backbone, init)
+    if initial_model:
+        options = image_options_for_model(initial_model.found)
+        backbone = _initial_model_backbone(initial_model.found, backbone, init)
     # If the prepared data are features, the backbone must match them. If they are images, the backbone is applied to
     # them later.
     if backbone and is_prepared(source):
         changes = {**changes, "model.backbone": backbone}
-    data_set = open_or_prepare(source, label, options, backbone=backbone, read_options=read_options)
-    say(*_sample_report(data_set).lines(data_set.warning_lines))
+    continuation = None
+    if initial_model and can_be_continued(initial_model) and not is_prepared(source):
+        with progress() as report:
+            own = Own(data=source, label=label, report=report, say=say, read_options=read_options or INFER)
+            continuation = prepare_continuation(initial_model, own)
+        data_set = continuation.data
+    else:
+        data_set = open_or_prepare(source, label, options, backbone=backbone, read_options=read_options)
+    say(*_sample_report(data_set).lines(data_set.warning_lines), *(continuation.notes if continuation else ()))
     name = name_of(source.expanduser().resolve())
     settings = suggest_settings(data_set, name, nodes, model)
+    if initial_model and continuation and continuation.keeps_classes:
+        settings["train"] = continued_settings(initial_model, data_set.recipe.train_samples, settings["train"])
+    elif initial_model and not continuation:
+        say("the model is fitted to these samples alone, and may forget earlier ones; to prevent that, include them")
     path = Path(f"{name}.toml")
     settings = with_suggested_head(settings, changes, str(path)) or settings
     editable_part = "anything but the backbone" if data_set.recipe.backbone else "what you like"

@@ -17,6 +17,7 @@ from gossip.commands.held_out import HeldOut, held_out_for
 from gossip.commands.output import say
 from gossip.commands.predict_many import write_csv
 from gossip.errors import SpecError, writing_to
+from gossip.history import probability_lines
 from gossip.platforms import shell
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines, class_report
@@ -77,12 +78,13 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
         print(f"wrote    {mistakes}")
     counts = zip(evaluation.confusion.diagonal().tolist(), evaluation.confusion.sum(axis=1).tolist(), strict=True)
     report = class_report(dict(zip(classes, counts, strict=True)))
-    say(*class_lines(report))
+    say(*class_lines(report), *probability_lines(evaluation.metrics))
     print(f"accuracy {evaluation.accuracy:.2%}, loss {evaluation.loss:.4f} on {len(dataset.test_labels):,} samples")
     return {
         "run": str(trained.path),
         "accuracy": evaluation.accuracy,
         "loss": evaluation.loss,
+        **evaluation.metrics,
         "samples": len(dataset.test_labels),
         "classes": list(classes),
         "confusion": evaluation.confusion.tolist(),
@@ -107,16 +109,18 @@ def predict_image(name: str, image: Path, invert: bool | None = None) -> dict[st
     _warn_if_model_is_stale(trained.path)
     pixels = trained.read(image)
     invert, note = (invert, "") if invert is not None else _should_invert(pixels, trained)
-    _, [scores] = trained.predict(255 - pixels if invert else pixels)
+    [answer], [scores] = trained.predict(255 - pixels if invert else pixels)
     probabilities = {label: float(probability) for label, probability in zip(trained.classes, scores, strict=True)}
     ranked = sorted(probabilities.items(), key=lambda item: -item[1])
     for label, probability in ranked[:3]:
         print(f"{probability:6.1%}  {printable(label)}")
+    if answer != ranked[0][0]:
+        print(f"the answer is {printable(answer)}, since the model was trained to find rare classes too")
     say(note)
     return {
         "run": str(trained.path),
         "image": str(image),
-        "class": ranked[0][0],
+        "class": answer,
         "probabilities": probabilities,
         "inverted": invert,
     }

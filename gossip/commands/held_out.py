@@ -5,19 +5,21 @@ In some runs, each member trains on its own private data and holds out a part of
 
 from __future__ import annotations
 
+import filecmp
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from gossip.commands.output import progress
 from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sources.recognising import is_table
-from gossip.data.sources.schema import INFER, ReadOptions
+from gossip.data.sources.schema import ReadOptions
 from gossip.data.store import Dataset, load_dataset
-from gossip.errors import DataError, SpecError
+from gossip.errors import DataError, GossipError, SpecError
 from gossip.runs.folder import RunFolder
 from gossip.runs.held_out_photos import Previews, are_new_photos, held_out_photos, previews_of, with_features
 from gossip.runs.labelled_table import held_out_table
@@ -65,7 +67,7 @@ def held_out_for(model: TrainedModel, name: str, data_dir: str, recipe_name: str
     if recipe is None:
         raise SpecError(f"{name}: does not say what it was trained on; choose a data set with --recipe")
     _check_compatible(model, name, recipe)
-    if uses_member_data and data_dir:
+    if uses_member_data and data_dir and (not is_table(data_path) or _member_run(model, data_path)):
         held_out = _held_out_member_data(model, recipe, data_path)
     elif data_dir and is_table(data_path):
         dataset, warnings = held_out_table(data_path, model, recipe)
@@ -95,7 +97,8 @@ def _held_out_member_data(model: TrainedModel, recipe: Recipe, data_path: Path) 
         )
     folder = str(prepared.folder)
     dataset = load_dataset(recipe, folder, parts=("test",))
-    notes = [f"{data_path.name} may be a member's data, so only the part that a member holds out counts"]
+    role = "is" if is_table(data_path) else "may be"
+    notes = [f"{data_path.name} {role} a member's data, so only the part that a member holds out counts"]
     if not recipe.backbone:
         with suppress(DataError):  # the table is read only for its warnings, so a failure is harmless
             notes += held_out_table(data_path, model, recipe)[1] if is_table(data_path) else []
@@ -103,13 +106,24 @@ def _held_out_member_data(model: TrainedModel, recipe: Recipe, data_path: Path) 
     return HeldOut(dataset, [*notes, *prepared.warning_lines], previews_of(recipe, folder, dataset))
 
 
+def _member_run(model: TrainedModel, data: Path) -> dict[str, Any]:
+    """Return the notes of a run on this machine that has trained the model on these data, or {} if none is found."""
+    own_folder = model.path if model.path.is_dir() else model.path.parent
+    nearby = (own_folder.resolve().parent, Path(), Path("runs"))
+    for folder in (own_folder, *(file.parent for parent in nearby for file in parent.glob("*/run.json"))):
+        with suppress(GossipError, OSError):
+            run = RunFolder(folder)
+            # "brought" is the path of the data that the node was started with.
+            brought = (notes := run.notes()).get("node", {}).get("brought")
+            is_same_file = brought and (brought == str(data.resolve()) or filecmp.cmp(brought, data, shallow=False))
+            if is_same_file and run.experiment().recipe == model.recipe:
+                return notes
+    return {}
+
+
 def _saved_read_options(model: TrainedModel, data: Path) -> ReadOptions:
     """Return the --schema and --group with which the run read these data. Other values would change the split."""
-    run_metadata = RunFolder(model.path).notes() if model.path.is_dir() else {}
-    # "brought" is the path of the data that the node was started with, and "own" holds the options for reading them.
-    if run_metadata.get("node", {}).get("brought") != str(data.resolve()):
-        return INFER
-    saved_options = run_metadata.get("own", {})
+    saved_options = _member_run(model, data).get("own", {})
     return ReadOptions.from_user(saved_options.get("schema"), saved_options.get("group", ""))
 
 

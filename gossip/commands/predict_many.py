@@ -74,7 +74,9 @@ def predict_many(
     )
     labels, probabilities = prediction
     problems = prediction.problems
-    confidences = probabilities.max(axis=1).tolist()
+    index_of = {class_name: index for index, class_name in enumerate(trained.classes)}
+    answer_probabilities = probabilities[np.arange(len(labels)), [index_of[label] for label in labels]]
+    confidences = answer_probabilities.tolist()
     if out is not None:
         write_csv(out, _prediction_rows(names, prediction, trained.classes))
     for sample_name, label, probability, row_problems in islice(
@@ -84,6 +86,11 @@ def predict_many(
         say(f"{probability:6.1%}  {label}  {sample_name}{mark}")
     if len(names) > PREDICTIONS_SHOWN:
         print(f"and {len(names) - PREDICTIONS_SHOWN:,} more" + ("" if out else "; --out FILE.csv writes them all"))
+    if outweighed := int(np.sum(answer_probabilities < probabilities.max(axis=1))):
+        say(
+            f"{outweighed:,} of the answers are a rare class that is not the most probable one, since the model was "
+            "trained to find rare classes; the probabilities hold at the real class shares"
+        )
     file_summary = data_issues.file_summary(len(names))
     say(*prediction.report(), *file_summary.lines(data_issues.lines()))
     if out is not None:

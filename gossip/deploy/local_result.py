@@ -63,7 +63,7 @@ def combine_results(
             "accuracy_min": min(real_accuracies.values()),
             **privacy_guarantee.as_json(),
         }
-    result |= results.mean_model(experiment, run, list(models.values()), model, dataset)
+    result |= results.mean_model(experiment, run, list(models.values()), model, dataset, bool(privacy_guarantee))
     # Skipped in a private run: selecting a model by its accuracy on real samples would leak information about them.
     if not privacy_guarantee:
         result |= results.save_best_if_diverged(result, experiment, run, models, model, dataset)

@@ -17,7 +17,7 @@ from gossip.keras.rates import Rates
 from gossip.keras.swarm import Swarm
 from gossip.loop.decisions import Decisions
 from gossip.loop.loop_watch import LoopWatch
-from gossip.loop.membership import Membership
+from gossip.loop.membership import TrainerMembership
 
 IDLE_SHARE_MAX = 0.1  # warn if a member makes no steps for more than this share of the run
 
@@ -120,7 +120,7 @@ class GossipCallback(keras.callbacks.Callback):
 _fits: dict[int, _Fit] = {}  # by the id of the model
 
 
-class _Fit(Membership[Swarm]):
+class _Fit(TrainerMembership[Swarm]):
     """One call of `fit` in a swarm. `batches` is the length of an epoch, or 0 if that is unknown."""
 
     def __init__(self, model: Any, swarm: Swarm, call: FitCall, epochs: int, batches: int, hooks: ExitStack) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 
 from gossip.errors import SpecError
 from gossip.live.node_start import LiveNode
+from gossip.models.calibration import Calibration
 from gossip.models.model import Model
 from gossip.protocol.interface.messages import Command
 from gossip.protocol.newcomers.resuming import Resumed
@@ -147,7 +148,7 @@ class Checkpointing:
         """Delete the older checkpoints that were kept for rollbacks, once the run is over."""
         self._checkpoints.delete_older_checkpoints()
 
-    def make_final_backup(self, stop_requested_at: StopRequestTime) -> None:
+    def make_final_backup(self, stop_requested_at: StopRequestTime, calibration: Calibration | None = None) -> None:
         """Make a final backup, which includes the run's result, and wait for it.
 
         `stop_requested_at` returns the time at which the user asked the node to stop, or None. See
@@ -155,6 +156,7 @@ class Checkpointing:
         """
         paths = self._checkpoints.paths()
         if self._backup is not None and paths:
+            self._backup.calibration = calibration or Calibration()
             reason = self._backup.back_up_at_exit(paths[0], stop_requested_at)
             self.report_backups()
             if reason:

@@ -42,6 +42,7 @@ from gossip.live.restart import (
     with_local_data,
 )
 from gossip.live.stop_signals import StopButton, on_standard_input
+from gossip.models.calibration import Calibration, probability_metrics
 from gossip.models.interface import Evaluation
 from gossip.models.model import Model
 from gossip.models.portable import model_digest
@@ -56,6 +57,7 @@ from gossip.platforms.pipes import standard_input
 from gossip.privacy.head import head_from_sums
 from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLBACK_REASON
+from gossip.runs.calibrating import Calibrated, calibrate_alone, calibrate_together
 from gossip.runs.class_report import class_report, counts_of
 from gossip.runs.early_traffic import EarlyTraffic
 from gossip.runs.node_result import member_data_metrics, pooled_accuracy_fields
@@ -361,19 +363,34 @@ class _TrainingNode:
         parameters = trainer.x if computed_head is None else computed_head
         if computed_head is not None and result["model_digest"]:
             result["model_digest"] = model_digest(computed_head[: self.model.dim])
+        calibration, metrics = self._calibrate(evaluation if has_usable_model and computed_head is None else None)
+        result |= metrics
         if isinstance(self.data, PrivateData):
             result |= self.data.guarantee.as_json()
         if has_usable_model and evaluation and (computed_head is not None or isinstance(self.data, PrivateData)):
-            result |= self._evaluate_on_real_samples(parameters, are_parameters_trained=computed_head is None)
-        result = self._save_result(result, parameters if has_usable_model else None)
+            result |= self._evaluate_on_real_samples(
+                parameters, calibration, are_parameters_trained=computed_head is None
+            )
+        result = self._save_result(result, parameters if has_usable_model else None, calibration)
         if result["outcome"] in COMPLETED:
             if has_trained_model and "epsilon" not in result and computed_head is None:
                 self._warn_if_run_too_short(result)
             self.checkpointing.delete_older_checkpoints()
         # Report the result before the final backup, which may be slow.
         self.live.observe("finished", result | _traffic_bytes(self.live.ledger))
-        self.checkpointing.make_final_backup(lambda: self.stop.pressed_at)
+        self.checkpointing.make_final_backup(lambda: self.stop.pressed_at, calibration)
         return result | {"run": str(self.live.folder.path)}
+
+    def _calibrate(self, evaluation: Evaluation | None) -> Calibrated:
+        """Calibrate the model that was evaluated on the local held-out samples, if it was."""
+        if evaluation is None:
+            return Calibrated()
+        experiment = self.live.entry.experiment
+        core = self.loop.engine.node
+        if experiment.recipe.is_own and core.membership.status.final_mean:
+            return calibrate_together(core.scores, len(experiment.recipe.classes))
+        is_private = isinstance(self.data, PrivateData)
+        return calibrate_alone(experiment, self.data.dataset, evaluation, is_private=is_private)
 
     def _head_from_class_sums(self) -> NDArray[np.float32] | None:
         """Compute a classifier head from the per-class feature sums that differentially private members have shared.
@@ -396,7 +413,7 @@ class _TrainingNode:
         return parameters
 
     def _evaluate_on_real_samples(
-        self, parameters: NDArray[np.float32], *, are_parameters_trained: bool
+        self, parameters: NDArray[np.float32], calibration: Calibration, *, are_parameters_trained: bool
     ) -> dict[str, Any]:
         """Evaluate the final parameters on real held-out samples, after all links are closed.
 
@@ -404,12 +421,13 @@ class _TrainingNode:
         evaluations apply to these parameters too.
         """
         dataset = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
-        evaluation = self.model.evaluate(parameters, dataset.test_images, dataset.test_labels)
+        evaluation = self.model.evaluate_with_logits(parameters, dataset.test_images, dataset.test_labels)
         classes = self.live.entry.experiment.recipe.classes
         counts_by_name = counts_of(dataset.test_labels, evaluation.predictions, classes)
         # Each count is (correct predictions, samples). Classes without samples are left out.
         counts = {label: counts_by_name[name] for label, name in enumerate(classes) if counts_by_name[name][1]}
         local_metrics = pooled_accuracy_fields(counts, classes, evaluation.accuracy)
+        local_metrics |= probability_metrics(np.asarray(evaluation.logits), dataset.test_labels, calibration)
         swarm_metrics = member_data_metrics(self.loop.engine.node.scores, classes, evaluation.accuracy, counts, counts)
         if are_parameters_trained:
             return local_metrics | swarm_metrics
@@ -433,11 +451,13 @@ class _TrainingNode:
         self.trainer.health.on_end(steps, result["accuracy"], result["looked_at"], target)
         self._report_health_findings()
 
-    def _save_result(self, result: dict[str, Any], x: NDArray[np.float32] | None) -> dict[str, Any]:
+    def _save_result(
+        self, result: dict[str, Any], x: NDArray[np.float32] | None, calibration: Calibration
+    ) -> dict[str, Any]:
         """Save the model and the result in the run's folder. Return the result, marked as failed if saving fails."""
         try:
             if x is not None:
-                self.live.folder.save_model(self.model, x, self.live.entry.experiment)
+                self.live.folder.save_model(self.model, x, self.live.entry.experiment, calibration)
             self.live.folder.note(result=result)
         except SpecError as error:
             return result | {"outcome": "failed", "why": str(error)}

@@ -14,7 +14,7 @@ FOLLOW_VOTES_EVERY_STEPS = 10  # counted in steps, so that all ranks of a member
 Member = TypeVar("Member", bound=LoopMember)
 
 
-class Membership(Generic[Member]):
+class TrainerMembership(Generic[Member]):
     """A trainer's membership in a swarm. `swarm` is None outside training."""
 
     def __init__(self) -> None:

@@ -277,6 +277,10 @@ class LoopTrainer:
         """
         return "OWN_LOOP"
 
+    def summarise(self) -> bytes:
+        """Return nothing: a user's model is not calibrated."""
+        return b""
+
     def evaluate(self, *, full: bool) -> Evaluation:
         """Return the metrics that the user has last logged, without predictions."""
         return Evaluation(self.loss, self.accuracy, np.zeros(0, np.uint16))

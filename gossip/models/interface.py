@@ -30,6 +30,7 @@ class Evaluation:
     scores: tuple[tuple[int, int, int], ...] = ()
     common: tuple[float, float] | None = None  # accuracy and loss of the nodes' averaged model on the same samples
     balanced: float | None = None  # the balanced accuracy, if it was computed and the classes are imbalanced
+    logits: NDArray[np.float32] | None = None  # [n, classes], if they were kept
 
     @staticmethod
     def combine_parts(parts: Sequence[Evaluation]) -> Evaluation:
@@ -37,7 +38,9 @@ class Evaluation:
         sizes = [len(part.predictions) for part in parts]
         loss = float(np.average([part.loss for part in parts], weights=sizes))
         accuracy = float(np.average([part.accuracy for part in parts], weights=sizes))
-        return Evaluation(loss, accuracy, np.concatenate([part.predictions for part in parts]))
+        kept = [part.logits for part in parts if part.logits is not None]
+        logits = np.concatenate(kept) if len(kept) == len(parts) else None
+        return Evaluation(loss, accuracy, np.concatenate([part.predictions for part in parts]), logits=logits)
 
 
 class FlatModel(Protocol):
@@ -165,6 +168,16 @@ class HasOutputBiases(Protocol):
 
 
 @runtime_checkable
+class KeepsLogits(Protocol):
+    """A classifier whose probabilities can be calibrated."""
+
+    def evaluate_with_logits(
+        self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]
+    ) -> Evaluation:
+        """As `FlatModel.evaluate`, with `logits`."""
+
+
+@runtime_checkable
 class CanDiagnoseNonFiniteLoss(Protocol):
     """A model that can tell why its loss is not finite."""
 
@@ -219,3 +232,10 @@ def hidden_weight_slots(model: FlatModel) -> Sequence[Slot]:
 def model_segments(model: FlatModel) -> NDArray[np.void]:
     """Return the model's SEGMENT records. By default, the whole vector is one trainable segment."""
     return model.segments if isinstance(model, HasSegments) else np.array([(0, model.dim, TRAINED)], SEGMENT)
+
+
+def evaluate_with_logits(
+    model: FlatModel, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]
+) -> Evaluation:
+    """Evaluate, and keep the logits if the model can."""
+    return (model.evaluate_with_logits if isinstance(model, KeepsLogits) else model.evaluate)(x, images, labels)

@@ -235,19 +235,27 @@ class Model:
         loss = step.evaluate(self._table, x, samples, self._single_workspace, predictions)
         return Evaluation(loss / len(images), float(np.mean(predictions == labels)), predictions)
 
-    def logits(self, x: np.ndarray, images: np.ndarray) -> np.ndarray:
-        """Return the outputs for n images, before softmax: float32[n, classes]."""
+    def evaluate_with_logits(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> Evaluation:
+        """As `evaluate`, and keep the outputs before softmax."""
         last = self._table[-1]
         values = self._single_workspace.values
         chunk_size = values.shape[0] * LANES  # the number of samples that fit into the workspace
         classes = int(last["out_channels"])
         logits = np.empty((len(images), classes), np.float32)
+        predictions = np.empty(len(images), np.uint16)
+        loss = 0.0
         for first in range(0, len(images), chunk_size):
-            chunk = images[first : first + chunk_size]
-            self.evaluate(x, chunk, np.zeros(len(chunk), np.uint16))  # leaves the logits in the workspace
+            chunk = slice(first, first + chunk_size)
+            samples = self._samples(images[chunk], labels[chunk])
+            loss += step.evaluate(self._table, x, samples, self._single_workspace, predictions[chunk])
             tensor = values[:, last["output_at"] :][:, : LANES * classes].reshape(-1, classes, LANES)
-            logits[first : first + chunk_size] = tensor.transpose(0, 2, 1).reshape(-1, classes)[: len(chunk)]
-        return logits
+            logits[chunk] = tensor.transpose(0, 2, 1).reshape(-1, classes)[: len(images[chunk])]
+        count = max(1, len(images))
+        return Evaluation(loss / count, int(np.sum(predictions == labels)) / count, predictions, logits=logits)
+
+    def logits(self, x: np.ndarray, images: np.ndarray) -> np.ndarray:
+        """Return the outputs for n images, before softmax: float32[n, classes]."""
+        return np.asarray(self.evaluate_with_logits(x, images, np.zeros(len(images), np.uint16)).logits)
 
     def _samples(self, images: np.ndarray, labels: np.ndarray) -> step.Samples:
         """Wrap samples in read-only views, so that Numba does not compile a second version for writable arrays."""

@@ -2,6 +2,8 @@
 
 Input "images": uint8[n, height, width, channels], pixels as in an image file; the normalisation is part of the graph.
 Output "logits": float32[n, classes]; their softmax gives the probabilities. The names of the classes are metadata.
+If the model was trained with class weights, gossip's answer is the class with the largest logit minus its entry in the
+metadata "offsets".
 
 The input of a tabular model is "rows": float32[n, columns], the raw values with NaN for a missing value; the graph
 scales them. Metadata: "columns", a list of (name, low, high) with each column's usual range, and "label", the name of
@@ -59,6 +61,8 @@ def to_onnx(portable: PortableModel, name: str = "gossip") -> ModelProto:
         metadata |= {"columns": json.dumps(portable.columns), "label": portable.label}
     if portable.formats:
         metadata["formats"] = msgspec.json.encode(portable.formats).decode()
+    if portable.calibration.offsets:
+        metadata["offsets"] = json.dumps(portable.calibration.offsets)
     if portable.privacy:
         metadata["privacy"] = msgspec.json.encode(portable.privacy).decode()
     if portable.backbone:
@@ -126,7 +130,7 @@ class _ModelGraph(Graph):
     def __init__(self, portable: PortableModel) -> None:
         super().__init__(*graph_input_signature(portable))
         self._shortcuts_by_name: dict[str, str] = {}
-        self._parameters = portable.parameters
+        self._parameters = portable.calibrated_parameters
         if portable.backbone:
             self._backbone(portable)
         if portable.columns:

@@ -26,6 +26,7 @@ import numpy as np
 from msgspec import Meta
 
 from gossip.errors import SpecError
+from gossip.models.calibration import UNCALIBRATED, Calibration
 from gossip.models.layers import Layer, Shape, resolve_layers
 from gossip.models.layout import Slot, named_parameters, parameter_layout
 from gossip.util.column_format import ColumnFormat, ColumnFormats
@@ -72,6 +73,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         backbone, backbone_sha256: The frozen feature extractor and the checksum of its weights, which are not in the
             file; "" for none.
         formats: How the raw values of a table's columns are parsed, such as which codes mean a missing value.
+        calibration: How the logits become probabilities. It does not change the predicted class.
     """
 
     layers: Annotated[tuple[str, ...], Meta(min_length=1, max_length=256)]
@@ -86,6 +88,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     backbone_sha256: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
     formats: ColumnFormats = ()
     privacy: Privacy | None = None
+    calibration: Calibration = UNCALIBRATED
 
     def __post_init__(self) -> None:
         """Check what the types cannot express. msgspec turns the ValueError into its ValidationError."""
@@ -93,6 +96,9 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
             raise ValueError(f"expected mean and std with one number per channel ({self.input[2]})")
         if not all(map(math.isfinite, (*self.mean, *self.std))) or min(self.std) <= 0:
             raise ValueError("expected a finite mean, and a std above 0")
+        scale, offsets = self.calibration.scale, self.calibration.offsets
+        if not (0 < scale < 1e3 and len(offsets) in (0, len(self.classes)) and all(abs(o) < 1e3 for o in offsets)):
+            raise ValueError("expected a calibration with a scale above 0, and a finite offset for each class or none")
         if len(self.columns) > math.prod(self.input):
             raise ValueError(f"{len(self.columns)} columns, expected at most one for each of {math.prod(self.input)}")
         if not all(low < high and math.isfinite(high - low) for _, low, high in self.columns):
@@ -120,6 +126,7 @@ class PortableModel:
     backbone_sha256: str = ""
     formats: tuple[ColumnFormat, ...] = ()
     privacy: Privacy | None = None
+    calibration: Calibration = UNCALIBRATED
 
     @property
     def shape(self) -> Shape:
@@ -130,6 +137,17 @@ class PortableModel:
     def parameters(self) -> dict[str, np.ndarray]:
         """Views into x, by name."""
         return named_parameters(self.x, parameter_layout(self.layers))
+
+    @property
+    def calibrated_parameters(self) -> dict[str, np.ndarray]:
+        """`parameters`, with a last layer whose outputs have the calibrated probabilities as their softmax."""
+        parameters = self.parameters
+        if self.calibration == UNCALIBRATED:
+            return parameters
+        weight, bias = (f"{len(self.layers) - 1}.dense.{kind}" for kind in ("weight", "bias"))
+        scale = np.float32(self.calibration.scale)
+        offsets = np.asarray(self.calibration.offsets or 0.0, np.float32)
+        return parameters | {weight: scale * parameters[weight], bias: scale * parameters[bias] + offsets}
 
     def build(self) -> Model:
         """Return the model, to be called with x."""
@@ -152,6 +170,7 @@ def pack(
     backbone_sha256: str = "",
     formats: Sequence[ColumnFormat] = (),
     privacy: Privacy | None = None,
+    calibration: Calibration = UNCALIBRATED,
 ) -> bytes:
     """Serialise a model. `x` is the flat float32 parameter vector; `Description` documents the metadata arguments.
 
@@ -171,6 +190,7 @@ def pack(
         backbone_sha256=backbone_sha256,
         formats=tuple(formats),
         privacy=privacy,
+        calibration=calibration,
     )
     layout = parameter_layout(layers)
     end = list(layout.values())[-1].end
@@ -190,7 +210,7 @@ def pack(
     header = json.dumps(table, separators=(",", ":"), ensure_ascii=False).encode()
     header += b" " * (-len(header) % 8)
     if len(header) > HEADER_BYTES_MAX and columns:
-        return pack(layers, classes, mean, std, x, spec, label=label, dtype=dtype, formats=formats, privacy=privacy)
+        return pack(layers, classes, mean, std, x, spec, (), label, dtype, "", "", formats, privacy, calibration)
     return _HEADER_LENGTH.pack(len(header)) + header + content
 
 
@@ -280,6 +300,7 @@ def _read_model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableM
         description.backbone_sha256,
         description.formats,
         description.privacy,
+        description.calibration,
     )
 
 

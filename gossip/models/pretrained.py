@@ -1,7 +1,7 @@
 """Takes a network's initial parameters from a trained model instead of random numbers.
 
 The two networks must have the same layers, except that the output layer may have a different number of classes. In that
-case, the output layer is initialised randomly.
+case, the output layer is initialised randomly, unless the new classes include all old ones.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ def pretrained_parameters(
     Args:
         pretrained: The trained model.
         layers: The layers of the new network.
-        classes: The new network's class names. If the pretrained model has the same classes in another order, its
-            output rows are reordered to match.
+        classes: The new network's class names. If they include all of the pretrained model's, its output rows are
+            reordered to match, and those of further classes are 0.
 
     Raises:
         SpecError: If the layers or their shapes do not match. The message lists the differences.
@@ -57,11 +57,14 @@ def pretrained_parameters(
         )
     if mismatches:
         raise SpecError(f"does not fit: {'; '.join(mismatches)}")
-    fresh = tuple(name for name in target_layout if source_layout[name].shape != target_layout[name].shape)
-    parameters = {name: value for name, value in pretrained.parameters.items() if name not in fresh}
-    if tuple(classes) != pretrained.classes and sorted(classes) == sorted(pretrained.classes):
-        rows = [pretrained.classes.index(class_name) for class_name in classes]
-        parameters |= {name: value[rows] for name, value in parameters.items() if name.startswith(head_prefix)}
+    parameters = pretrained.parameters
+    if set(pretrained.classes) <= set(classes):
+        rows = [list(classes).index(class_name) for class_name in pretrained.classes]
+        for name in (name for name in target_layout if name.startswith(head_prefix)):
+            values, parameters[name] = parameters[name], np.zeros(target_layout[name].shape, np.float32)
+            parameters[name][rows] = values
+    fresh = tuple(name for name, slot in target_layout.items() if parameters[name].shape != slot.shape)
+    parameters = {name: value for name, value in parameters.items() if name not in fresh}
     return PretrainedInit(parameters, fresh)
 
 

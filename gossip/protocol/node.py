@@ -526,7 +526,7 @@ class Node:
         is_final_evaluation = self.ending.is_evaluating
         is_first_evaluation = not self.membership.status.scores
         if event.scores or is_final_evaluation:
-            self.scores.on_evaluated(event.scores, is_last=is_final_evaluation)
+            self.scores.on_evaluated(event.scores, is_last=is_final_evaluation, summary=event.summary)
         accuracy = self.scores.accuracy()
         if event.common is not None:
             self.progress.early_stopper.on_evaluation(CommonEvaluation(*event.common, self.lifecycle.last_report.steps))

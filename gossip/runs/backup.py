@@ -21,6 +21,7 @@ from pathlib import Path
 import msgspec
 
 from gossip.errors import GossipError, SpecError
+from gossip.models.calibration import Calibration
 from gossip.models.model import Model
 from gossip.platforms import shell
 from gossip.platforms.child_guard import ChildGuard
@@ -67,6 +68,7 @@ class Backup:
         self._is_aborted = False  # if True, no further backup command is started
         self._guard: ChildGuard | None = None  # closing it kills the running command
         self._thread = threading.Thread(target=self._work, name="backup", daemon=True)
+        self.calibration = Calibration()  # of the final model
         self._thread.start()
 
     def on_checkpoint(self, path: Path, now: float) -> None:
@@ -125,7 +127,7 @@ class Backup:
         x = checkpoint.arrays["x"]  # the model's flat parameter vector
         if "{file}" in self._target:
             copy = RunFolder(self._run.path / COMMAND_INPUT_FOLDER)  # not the run's own model file, which may be newer
-            copy.save_model(self._model, x, self._experiment)
+            copy.save_model(self._model, x, self._experiment, self.calibration)
             self._run_command(copy.model)
             return
         copy = RunFolder(Path(self._target).expanduser() / self._folder_name)
@@ -134,7 +136,7 @@ class Backup:
         metadata = {key: value for key, value in self._run.notes().items() if key != "node"}
         copy.write_spec(experiment)
         copy.note(**metadata)
-        copy.save_model(self._model, x, self._experiment)
+        copy.save_model(self._model, x, self._experiment, self.calibration)
         write_atomically(copy.checkpoints.folder / checkpoint.path.name, checkpoint.path.read_bytes())
         for old in copy.checkpoints.paths():
             if old.name != checkpoint.path.name:

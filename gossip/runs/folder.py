@@ -33,6 +33,7 @@ from gossip.util.text import parse_json
 if TYPE_CHECKING:
     import numpy as np
 
+    from gossip.models.calibration import Calibration
     from gossip.models.layers import Layer
     from gossip.models.model import Model
 
@@ -203,9 +204,12 @@ class RunFolder:
     def save_picture(self, svg: str) -> None:
         self._write(self.picture.name, svg.encode())
 
-    def save_model(self, model: Model, x: np.ndarray, experiment: Experiment) -> None:
+    def save_model(
+        self, model: Model, x: np.ndarray, experiment: Experiment, calibration: Calibration | None = None
+    ) -> None:
         """Write model.safetensors. x: the parameters, float32, at least model.dim long."""
         from gossip.models import portable
+        from gossip.models.calibration import UNCALIBRATED
         from gossip.runs.table_columns import local_column_formats, local_table_columns
         from gossip.spec.private_data import read_guarantee
 
@@ -216,7 +220,16 @@ class RunFolder:
         guarantee = read_guarantee(recipe, experiment.node.data_dir)
         privacy = guarantee.for_model() if guarantee else None
         data = portable.pack(
-            model.layers, recipe.classes, recipe.mean, recipe.std, x, experiment.canonical(), *inputs, formats, privacy
+            model.layers,
+            recipe.classes,
+            recipe.mean,
+            recipe.std,
+            x,
+            experiment.canonical(),
+            *inputs,
+            formats,
+            privacy,
+            calibration or UNCALIBRATED,
         )
         self._write(self.model.name, data)
 

@@ -6,7 +6,7 @@ Confident mistakes often reveal a wrong label or a weakness of the model.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import ceil, log10
 from typing import Any
 
@@ -18,6 +18,7 @@ from gossip.data.sources.features import source_title
 from gossip.data.sources.scaling import Column, position_in_range
 from gossip.data.sources.table import DATE_FEATURE_NAME
 from gossip.data.store import Dataset
+from gossip.models.calibration import probability_metrics
 from gossip.runs.trained_model import TrainedModel
 
 MISTAKES_MAX = 100  # number of mistakes that are described in full
@@ -77,6 +78,7 @@ class Examination:
     loss: float
     confusion: NDArray[np.int64]
     mistakes: tuple[Mistake, ...]
+    metrics: dict[str, float] = field(default_factory=dict)  # from `probability_metrics`
 
 
 def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16], max_mistakes: int) -> Examination:
@@ -101,7 +103,8 @@ def examine(trained: TrainedModel, dataset: Dataset, labels: NDArray[np.uint16],
         if features and len(mistakes) < MISTAKES_MAX:
             mistake = replace(mistake, values=_misleading_values(trained, images, mistake, features))
         mistakes.append(mistake)
-    return Examination(evaluation.accuracy, evaluation.loss, confusion, tuple(mistakes))
+    metrics = probability_metrics(np.asarray(evaluation.logits), labels, trained.found.calibration)
+    return Examination(evaluation.accuracy, evaluation.loss, confusion, tuple(mistakes), metrics)
 
 
 # -- Rows of a table -------------------------------------------------------------------------------------------------

@@ -17,10 +17,11 @@ import numpy as np
 from gossip.data.store import Dataset
 from gossip.errors import GossipError
 from gossip.history import COMPLETED, NodeHistory
-from gossip.models.interface import FlatModel
+from gossip.models.interface import FlatModel, evaluate_with_logits
 from gossip.models.model import Model
 from gossip.platforms.limits import available_cores
 from gossip.protocol.interface.class_balance import balanced_accuracy
+from gossip.runs.calibrating import calibrate_alone
 from gossip.runs.class_report import Counts, class_report, counts_of
 from gossip.runs.folder import RunFolder
 from gossip.spec import Experiment
@@ -86,15 +87,28 @@ def aggregate_results(
 
 
 def mean_model(
-    experiment: Experiment, run: RunFolder, models: Sequence[np.ndarray], model: FlatModel, dataset: Dataset
+    experiment: Experiment,
+    run: RunFolder,
+    models: Sequence[np.ndarray],
+    model: FlatModel,
+    dataset: Dataset,
+    is_private: bool = False,
 ) -> dict[str, Any]:
-    """Save the mean of the survivors' `models`, each float32[dim]. Return its held-out accuracy and `class_report`."""
-    mean = _mean(models)
+    """Save the mean of the survivors' `models`, each float32[dim]. Return its held-out metrics and `class_report`."""
+    accuracy, report = _save_calibrated(experiment, run, _mean(models), model, dataset, is_private)
+    return {"accuracy_of_mean_model": accuracy, **report}
+
+
+def _save_calibrated(
+    experiment: Experiment, run: RunFolder, x: np.ndarray, model: FlatModel, dataset: Dataset, is_private: bool = False
+) -> tuple[float, dict[str, Any]]:
+    """Save a model, and return its accuracy and its further keys of the result."""
+    evaluation = evaluate_with_logits(model, x, dataset.test_images, dataset.test_labels)
+    calibration, metrics = calibrate_alone(experiment, dataset, evaluation, is_private=is_private)
     if isinstance(model, Model):
-        run.save_model(model, mean, experiment)
-    evaluation = model.evaluate(mean, dataset.test_images, dataset.test_labels)
+        run.save_model(model, x, experiment, calibration)
     counts = counts_of(dataset.test_labels, evaluation.predictions, experiment.recipe.classes)
-    return {"accuracy_of_mean_model": evaluation.accuracy, **class_report(counts)}
+    return evaluation.accuracy, {**metrics, **class_report(counts)}
 
 
 def save_best_if_diverged(
@@ -127,9 +141,7 @@ def save_best_if_diverged(
     if mean_model_score >= min(scores.values()) - DIVERGED_ACCURACY_GAP:
         return {}
     best = max(scores, key=scores.__getitem__)
-    if isinstance(model, Model):
-        run.save_model(model, models[best], experiment)
-    report = class_report(_counts(experiment, models[best], model, dataset))
+    _, report = _save_calibrated(experiment, run, models[best], model, dataset)
     return {"saved_instead": {"node": best, "accuracy": accuracies[best]}, **report}
 
 

@@ -27,6 +27,7 @@ from gossip.data.sources.scaling import Column, quantise_features
 from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.table_files import read_table_rows
 from gossip.errors import DataError, DataWarning, SpecError
+from gossip.models.calibration import UNCALIBRATED, probability_metrics
 from gossip.models.interface import Evaluation
 from gossip.models.layout import parameter_layout
 from gossip.models.model import Model
@@ -136,15 +137,15 @@ class TrainedModel:
         Returns:
             The pair (predicted class names, probabilities as float32[n, classes]). Its attribute `problems` lists each
             row's unknown categories, unreadable or missing cells, and numbers far out of range or in another unit.
+            After training with class weights, a rare class can be the answer without being the most probable one.
 
         Raises:
             DataError: If the input cannot be read or does not fit the model.
         """
         batch, differences = self._as_batch(images)
-        logits = self.network.logits(self.found.x, batch).astype(np.float64)
-        exponentials = np.exp(logits - logits.max(axis=1, keepdims=True))
-        probabilities = (exponentials / exponentials.sum(axis=1, keepdims=True)).astype(np.float32)
-        prediction = Prediction(([self.classes[label] for label in probabilities.argmax(axis=1)], probabilities))
+        logits = self.network.logits(self.found.x, batch)
+        probabilities = np.exp(self.found.calibration.log_probabilities(logits)).astype(np.float32)
+        prediction = Prediction(([self.classes[label] for label in logits.argmax(axis=1)], probabilities))
         prediction.differences = differences
         prediction.is_trained_on_member_tables = self.recipe is not None and self.recipe.is_own
         if warn and differences:
@@ -181,7 +182,7 @@ class TrainedModel:
             labels: An index into `classes` for each sample.
 
         Returns:
-            The loss, the accuracy and the predictions.
+            The log loss, the accuracy, the predictions and the uncalibrated logits.
 
         Raises:
             DataError: If the samples or labels do not fit the model.
@@ -194,7 +195,11 @@ class TrainedModel:
             raise DataError(
                 f"labels: expected {len(batch)} whole numbers from 0 to {len(self.classes) - 1}, one per image"
             )
-        return self.network.evaluate(self.found.x, batch, label_array.astype(np.uint16))
+        evaluation = self.network.evaluate_with_logits(self.found.x, batch, label_array.astype(np.uint16))
+        if evaluation.logits is None or self.found.calibration == UNCALIBRATED:
+            return evaluation
+        metrics = probability_metrics(evaluation.logits, label_array.astype(int), self.found.calibration)
+        return replace(evaluation, loss=metrics.get("log_loss", evaluation.loss))
 
     def _as_rows(self, inputs: Any) -> tuple[Inputs, list[Difference]]:
         """Encode a table's rows, and list how they differ from the training data. Raises DataError."""

@@ -56,6 +56,8 @@ KEYS_ADDED_AFTER_FIRST_RELEASE = (
     ("train", "early_stop_after", ""),
     ("train", "class_weights", "auto"),
     ("train", "steps_per_s", 0.0),
+    ("train", "prior_precision", 0.0),
+    ("train", "init_samples", 0),
 )
 # The settings whose values have a unit, as (section, key, parser).
 SETTINGS_WITH_UNITS = (
@@ -229,8 +231,10 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
             for section, key, default in KEYS_ADDED_AFTER_FIRST_RELEASE
             if section == "train" and key not in stored_train
         }
-        if "class_weights" in defaults and (self.train.class_weights == "balanced" or self.recipe.is_own):
-            # The version that added class_weights also added weight decay to suggestions, so restore the old value.
+        is_table = not self.recipe.backbone and (self.recipe.shape[0] == 1 or self.recipe.dtype == "float32")
+        is_weighted = self.train.class_weights == "balanced" or self.recipe.is_own
+        if ("class_weights" in defaults and is_weighted) or ("prior_precision" in defaults and is_table):
+            # The versions that added these keys also changed the suggested weight decay, so restore the old value.
             defaults["weight_decay"] = stored_train.get("weight_decay", 0.0)
         return msgspec.structs.replace(self, train=msgspec.structs.replace(self.train, **defaults))
 

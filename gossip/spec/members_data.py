@@ -55,6 +55,8 @@ from gossip.spec.members_tables import (
     without_rare_categories,
 )
 from gossip.spec.own_data import (
+    TABLE_PRIOR_PRECISION,
+    WEIGHT_DECAY,
     Preparation,
     Prepared,
     extract_backbone,
@@ -240,8 +242,10 @@ def begin_with(
     }
     if recipe.backbone:
         settings["train"] |= timing_for_local_data(has_time_limit=bool(time))
-    if has_unknown_scale(columns):
-        settings["train"]["weight_decay"] /= UNKNOWN_SCALE_DECAY_DIVISOR
+    if prepared.is_table:  # the decay follows the rows of all members, and does not reveal this one's
+        divisor = UNKNOWN_SCALE_DECAY_DIVISOR if has_unknown_scale(columns) else 1
+        precision = 0.0 if "train.weight_decay" in changes else TABLE_PRIOR_PRECISION / divisor
+        settings["train"] |= {"weight_decay": WEIGHT_DECAY / divisor, "prior_precision": precision}
     settings["train"].pop("class_weights", None)  # with the default, "auto", each member decides from its own data
     settings["node"] = {"data_dir": str(prepared.folder)}
     return from_table(settings, changes, name)

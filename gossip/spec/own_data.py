@@ -35,6 +35,7 @@ from gossip.data.store import cache_folder
 from gossip.errors import DataError, DataWarning, cause
 from gossip.models.portable import PortableModel, read
 from gossip.protocol.interface.class_balance import WEIGHTED_SAMPLES_MIN, needs_weights
+from gossip.spec.class_counts import decay_for, weights_for_counts
 from gossip.spec.experiment import Experiment, by_dotted_key, from_table, name_of, recipe_to_toml
 from gossip.spec.head import NORMALISATION, suggested_head
 from gossip.spec.photos import choose, forecast_of_features, with_backbone
@@ -58,12 +59,9 @@ EPOCHS = 40
 BATCH = 32
 SMALL_DATASET_BATCH = 16  # for data sets that are trained on for more than EPOCHS epochs
 WEIGHT_DECAY = 0.003
-# The model overfits an upweighted class that has fewer than RARE_ROWS_PER_FEATURE rows per feature, so such tables get
-# stronger weight decay. For larger classes, strong decay only blurs the decision boundary (analysis/bench/skewed.py).
-RARE_CLASS_WEIGHT_DECAY = 0.03
-RARE_ROWS_PER_FEATURE = 25
-# The stronger weight decay is used only for tables with at most this many classes.
-STRONG_DECAY_CLASSES_MAX = 10
+# A table's weight decay is at least this divided by its rows. Values from 6 to 9 do equally well
+# (analysis/bench/probabilities.py).
+TABLE_PRIOR_PRECISION = 9.0
 # Without a majority class, class weights help only if the smallest class has this many samples. Otherwise they add
 # noise: the Glass data set loses several points of accuracy (analysis/bench/tables.py).
 NO_MAJORITY_CLASS_SIZE_MIN = 20
@@ -364,40 +362,32 @@ def suggest_settings(data: Prepared, name: str, nodes: int = 4, init: Path | Non
         settings["train"]["weight_decay"] = WEIGHT_DECAY
     if recipe.backbone:
         settings |= suggested_head(recipe, nodes)
-    settings["train"] |= _class_imbalance_settings(data)
+    class_sizes = np.array(read_manifest_file(data.folder).counts["train"])
+    if _needs_class_weights(class_sizes.tolist()):
+        settings["train"]["class_weights"] = "balanced"
+        settings["train"].setdefault("weight_decay", WEIGHT_DECAY)
+    if data.is_table:
+        weights = weights_for_counts(settings["train"].get("class_weights", "none"), class_sizes)
+        decay = max(WEIGHT_DECAY, decay_for(TABLE_PRIOR_PRECISION, class_sizes, weights))
+        settings["train"]["weight_decay"] = float(f"{decay:.2g}")
     if recipe.shape[2] == 3 and not data.is_table:
         crop = min(recipe.shape[:2]) // 8
         settings["train"]["augment"] = ["flip", f"crop {crop}"] if crop else ["flip"]
     if init is not None:
         layers = [layer.text for layer in read(init).layers]
         settings["model"] |= {"layers": [*layers[:-1], "dense classes"], "init": str(init.resolve())}
-        settings["train"]["learning_rate"] = 0.005
+        if not (data.is_table or recipe.backbone):
+            settings["train"]["learning_rate"] = 0.005
     if not data.is_cached:
         settings["node"] = {"data_dir": str(data.folder)}
     return settings
 
 
-def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
-    """Return the [train] settings that counter class imbalance, if there is any."""
-    class_sizes = read_manifest_file(data.folder).counts["train"]
+def _needs_class_weights(class_sizes: Sequence[int]) -> bool:
     if not needs_weights(class_sizes):
-        return {}
+        return False
     smallest_class_size = min(count for count in class_sizes if count >= WEIGHTED_SAMPLES_MIN)
-    has_majority = 2 * max(class_sizes) > sum(class_sizes)
-    if not has_majority and smallest_class_size < NO_MAJORITY_CLASS_SIZE_MIN:
-        return {}
-    if data.recipe.backbone:  # the classification head's default weight decay is already strong
-        return {"class_weights": "balanced"}
-    may_overfit_rare_class = (
-        has_majority and data.is_table and smallest_class_size < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
-    )
-    # A table with many classes nearly always has a small class. It is exempt, because strong decay harms a model that
-    # must separate many classes.
-    needs_strong_decay = may_overfit_rare_class and len(class_sizes) <= STRONG_DECAY_CLASSES_MAX
-    return {
-        "class_weights": "balanced",
-        "weight_decay": RARE_CLASS_WEIGHT_DECAY if needs_strong_decay else WEIGHT_DECAY,
-    }
+    return 2 * max(class_sizes) > sum(class_sizes) or smallest_class_size >= NO_MAJORITY_CLASS_SIZE_MIN
 
 
 def format_experiment_file(settings: dict[str, Any], heading: str) -> str:

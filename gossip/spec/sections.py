@@ -98,6 +98,8 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     scaling: Whether more members raise the learning rate, so that the swarm finishes sooner.
     momentum: The momentum coefficient of `sgd`, `nesterov`, `deflated` and `muon`.
     weight_decay: How strongly each step pulls the weights towards zero.
+    prior_precision: Raises `weight_decay` to this divided by all members' training samples, but not above 0.04.
+    init_samples: The samples that `model.init` has learnt from. The more there were, the nearer to it the weights stay.
     clip: Gradient clipping: a longer gradient is scaled down to this norm.
     label_smoothing: Softens the targets of the loss, against overconfidence.
     class_weights: How samples are drawn. `"auto"` balances classes only on a member whose own data are skewed.
@@ -143,6 +145,10 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     ] = "none"
     momentum: Annotated[float, Meta(ge=0, lt=1, description="a number from 0 to below 1, not used by adamw")] = 0.9
     weight_decay: Annotated[float, Meta(ge=0, le=1, description="a number from 0 to 1")] = 0.0
+    prior_precision: Annotated[float, Meta(ge=0, le=1e6, description="a number from 0 to 1000000, not for adamw")] = 0.0
+    init_samples: Annotated[
+        int, Meta(ge=0, le=10**15, description="a whole number; 0 lets the weights move freely")
+    ] = 0
     clip: Annotated[
         float,
         Meta(ge=0, le=1e6, description="the largest norm a gradient may have, from 0 to 1000000; 0 for no clipping"),

@@ -24,7 +24,7 @@ from gossip.loop.decisions import Decisions
 from gossip.loop.loop_watch import LoopWatch, caller_outside
 from gossip.torch.decisions import add_scheduler, samples_in
 from gossip.torch.joining import DistributedModel, join
-from gossip.torch.membership import TorchMembership, advance_schedule
+from gossip.torch.membership import Membership, advance_schedule
 from gossip.torch.settings import WithPreprocessor
 from gossip.torch.swarm import Swarm
 from gossip.torch.trainer_epochs import extend_trainer
@@ -58,7 +58,7 @@ def trainer_callback(
 
     class GossipCallback(TrainerCallback):
         def __init__(self) -> None:
-            self._membership = TorchMembership()
+            self._membership = Membership()
             self._watch: LoopWatch | None = None
             self._had_peers = self._skips_best_checkpoint = False
             self._held_out_samples = 1

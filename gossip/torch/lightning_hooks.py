@@ -22,7 +22,7 @@ from gossip.loop.decisions import Decisions
 from gossip.torch.decisions import add_scheduler, samples_in
 from gossip.torch.joining import join
 from gossip.torch.lightning_epochs import Epochs
-from gossip.torch.membership import TorchMembership, advance_schedule, schedule_position
+from gossip.torch.membership import Membership, advance_schedule, schedule_position
 from gossip.torch.sharding import find_loaders
 from gossip.torch.side_effects import preserve_random_state
 from gossip.torch.swarm import ManuallyCountedOptimizers, Swarm
@@ -103,7 +103,7 @@ class GossipCallback(Callback):
         self._evaluates_mean = evaluates_mean
         self._has_own_data = has_own_data
         self._join_options = join_options
-        self._membership = TorchMembership()
+        self._membership = Membership()
         self._loaders: list[Any] = []  # the loaders that are currently sharded
         self._epochs: Epochs | None = None
         self._manual_schedules: dict[int, _ManualSchedule] = {}

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from gossip.loop.membership import Membership
+from gossip.loop.membership import TrainerMembership
 from gossip.torch.scaled_rate import set_rate
 from gossip.torch.sharding import shard_loader
 from gossip.torch.swarm import Swarm
@@ -58,7 +58,7 @@ def _schedule_parts(schedule: Any) -> Iterator[Any]:
         yield from _schedule_parts(scheduler)
 
 
-class TorchMembership(Membership[Swarm]):
+class Membership(TrainerMembership[Swarm]):
     """Also shards a trainer's loaders, and extends its epochs."""
 
     def __init__(self) -> None:

@@ -19,7 +19,8 @@ from numpy.typing import NDArray
 
 from gossip.data.arriving import ArrivingData
 from gossip.data.store import Dataset
-from gossip.protocol.interface.class_balance import WEIGHTED_SAMPLES_MIN, is_skewed, needs_weights
+from gossip.protocol.interface.class_balance import is_skewed
+from gossip.spec.class_counts import weights_for_counts
 
 USEFUL_WEIGHT_MIN = 2.0  # weighting is turned off if `limit_weights_by_swarm` leaves no weight this large
 
@@ -38,11 +39,10 @@ def weights_for(choice: str, dataset: Dataset | ArrivingData) -> NDArray[np.floa
     return weights_for_counts(choice, class_counts)
 
 
-def weights_for_counts(choice: str, class_counts: NDArray[np.int64]) -> NDArray[np.float64] | None:
-    """Return the weights that one member would choose for its own data, with these training samples of each class."""
-    if choice == "none" or (choice == "auto" and not needs_weights(class_counts.tolist())):
-        return None
-    return np.where(class_counts >= WEIGHTED_SAMPLES_MIN, class_counts.max() / np.maximum(class_counts, 1), 1.0)
+def offsets_for_held_out(class_counts: Mapping[int, int], classes: int) -> NDArray[np.float64]:
+    """Return the negative logarithms of the weights that would balance the members' held-out samples."""
+    counts = np.array([class_counts.get(label, 0) for label in range(classes)])
+    return np.log(np.where(counts > 0, counts / max(1, counts.max()), 1.0))
 
 
 def limit_weights_by_swarm(

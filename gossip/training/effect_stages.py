@@ -296,6 +296,7 @@ class EffectStages:
                 evaluation.scores,
                 common=evaluation.common,
                 balanced=evaluation.balanced,
+                summary=self._trainer.summarise() if effect.is_final else b"",
             )
 
         return [Stage(WorkerThread.TRAINER, evaluate)]

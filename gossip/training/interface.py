@@ -145,6 +145,9 @@ class NodeTrainer(Protocol):
     def add_shared_samples(self, parcel: bytes) -> None:
         """Add samples that a peer shares to the training data. `parcel` is encoded like a chunk of a data set."""
 
+    def summarise(self) -> bytes:
+        """Return what the members need of this one's held-out samples to calibrate their final model, or b""."""
+
     def evaluate(self, *, full: bool) -> Evaluation:
         """Return the loss and accuracy on all held-out samples if `full`, otherwise on a fixed subset."""
 

@@ -26,7 +26,7 @@ from gossip.data.store import Dataset
 from gossip.protocol.interface.class_balance import WEIGHTED_SAMPLES_MIN
 from gossip.protocol.interface.events import SetSwarmClasses
 from gossip.rule.class_ratios import class_ratios
-from gossip.training.class_weights import weights_for_counts
+from gossip.spec.class_counts import decay_for, weights_for_counts
 
 Counts = NDArray[np.float64]  # samples of each class
 
@@ -89,6 +89,19 @@ class ClassShares:
         """
         is_stated = self._held_out_share or self.ratios is not None
         return float(self._own @ self._swarm_weights) if is_stated else 0.0
+
+    @property
+    def are_classes_weighted(self) -> bool:
+        """Whether this member's steps aim at balanced classes, once the swarm's shares are known."""
+        return bool((self._own_weights if self.ratios is None else self._swarm_weights).max(initial=1) > 1)
+
+    def decay_for(self, precision: float) -> float:
+        """Return the weight decay of a prior with this precision, for the samples of all members that are known."""
+        if not self._swarm.any():
+            weights = weights_for_counts(self._class_weights, self._own.astype(np.int64))
+            return decay_for(precision, self._own, weights)
+        pooled = self._swarm * (self._members * self._own.sum() / self._swarm.sum())
+        return decay_for(precision, pooled, self._swarm_weights)
 
     def add_samples(self, labels: NDArray[np.uint16]) -> None:
         """Count further training samples, which a peer has shared with all members."""

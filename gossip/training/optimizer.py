@@ -50,6 +50,7 @@ class Step(NamedTuple):
     gradient: Vector
     rate: float
     number: int  # the step number, counted from 1 since the state was last reset
+    extra_decay: float = 0.0  # added to the weight decay of `sgd`
 
     def iter_parts(self) -> Iterator[NDArray[np.void]]:
         """Yield the parts in turn, for element-wise transforms. Calls `serve_exchanges` if there are several."""
@@ -108,7 +109,7 @@ def sgd(momentum: float, decay: float, is_nesterov: bool = False) -> Transform:
                 state["momentum"],
                 float(step.rate),
                 float(momentum),
-                float(decay),
+                float(decay + step.extra_decay),
                 is_nesterov,
             )
 
@@ -222,6 +223,7 @@ class Optimizer:
         self.arrays = self._chain.init(length)
         self.local_arrays = self._preconditioner.init(length)
         self.updates = 0
+        self.extra_decay = 0.0  # see `Step`; the trainer sets it
 
     def step(
         self,
@@ -243,7 +245,7 @@ class Optimizer:
             damping_factor_min: The smallest damping factor; 1 disables damping.
         """
         self.updates += 1
-        step = Step(self._segments, self._parts, serve_exchanges, x, gradient, rate, self.updates)
+        step = Step(self._segments, self._parts, serve_exchanges, x, gradient, rate, self.updates, self.extra_decay)
         self._preconditioner.update(step, self.local_arrays)
         if damping_factor_min < 1.0:
             self.damp(gradient, loss, rate, damping_factor_min)

@@ -45,7 +45,7 @@ class Retention:
         """`decay` is the weight decay that the optimizer adds to the gradient."""
         self._model = model
         self.config = config
-        self._decay = np.float32(decay)
+        self.decay = np.float32(decay)
         biases = model.output_biases if isinstance(model, HasOutputBiases) else None
         self._biases = np.arange(0) if biases is None else np.arange(biases.start, biases.end)
         layers = model.weights.values() if isinstance(model, HasLayerDiagnostics) else ()
@@ -144,7 +144,7 @@ class Retention:
                 vector[self._output_weights].reshape(len(self._biases), -1) for vector in (gradient, self._anchor.x)
             )
             # The optimizer adds decay * x. Subtracting decay * anchor makes these weights decay towards the anchor.
-            rows[self.labels] -= self._decay * anchor_rows[self.labels]
+            rows[self.labels] -= self.decay * anchor_rows[self.labels]
         if bias_indices.size:
             if self._steps % self.config.check_every_steps == 0:
                 self._bias_gradient = self._calibration_gradient(x, images, self._anchor.probabilities)

@@ -12,6 +12,7 @@ import contextlib
 import math
 import statistics
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -34,6 +35,7 @@ from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
 from gossip.mixing.store import ParameterStore
+from gossip.models.calibration import Summary
 from gossip.models.interface import (
     CanDiagnoseNonFiniteLoss,
     Evaluation,
@@ -42,6 +44,7 @@ from gossip.models.interface import (
     LogitAdjustment,
     SupportsBatchRenormalisation,
     SupportsLogitAdjustment,
+    evaluate_with_logits,
     has_initial_weights,
     hidden_weight_slots,
     model_segments,
@@ -54,8 +57,9 @@ from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.class_balance import balanced_if_skewed
 from gossip.spec.sections import TrainSpec
+from gossip.training.anchor import Anchor
 from gossip.training.batches import Batches
-from gossip.training.class_weights import balance_if_skewed
+from gossip.training.class_weights import balance_if_skewed, offsets_for_held_out
 from gossip.training.health import Health
 from gossip.training.interface import ExchangeCpu, TrainerState, WorkerThread, steps_done
 from gossip.training.logit_adjustment import ClassShares
@@ -173,6 +177,11 @@ class Trainer:
         self._spec = spec
         self._seed = seed
         self._dataset = dataset
+        self._swarm_held_out: dict[int, int] = {}  # the samples of each class, over all members
+        self._adapt_decay()
+        self._anchor = None
+        if spec.init_samples and has_initial_weights(model):
+            self._anchor = Anchor(model, self.x, spec.init_samples, len(dataset.train_labels))
         self.health = self._new_health()
         # A `ChunkSampler` draws from representative parts of the data set, so its labels need not be inspected.
         self._own_labels: NDArray[np.uint16] | None = None
@@ -337,7 +346,10 @@ class Trainer:
             )
         elif strength and self._renormalising_model is not None:
             compute = partial(self._renormalising_model.loss_and_grad_renormalised, strength=strength)
-        return self.retention.loss_and_grad(compute, self.x, images, labels, self.gradient)
+        loss = self.retention.loss_and_grad(compute, self.x, images, labels, self.gradient)
+        if self._anchor is not None:
+            self._anchor.add_gradient(self.x, self.gradient)
+        return loss
 
     @property
     def _adjustment_weight(self) -> float:
@@ -350,6 +362,15 @@ class Trainer:
         self.batches.on_swarm_classes(classes.samples)
         self.class_shares.on_swarm_classes(classes, self.batches.weights)
         self.batches.draw_factors = self.class_shares.draw_factors
+        self._swarm_held_out = classes.samples
+        self._adapt_decay()
+
+    def _adapt_decay(self) -> None:
+        spec = self._spec
+        if spec.prior_precision and spec.optimizer != "adamw":
+            decay = max(spec.weight_decay, self.class_shares.decay_for(spec.prior_precision))
+            self.optimizer.extra_decay = decay - spec.weight_decay
+            self.retention.decay = np.float32(decay)
 
     def take_snapshot(self) -> None:
         """Snapshot each block as of its last exchange, since our later steps favour our own classes."""
@@ -425,7 +446,7 @@ class Trainer:
         labels = self._dataset.test_labels
         for first in range(0, len(labels), SLICE_SAMPLES):
             part = slice(first, first + SLICE_SAMPLES)
-            yield self.model.evaluate(self.x, images[part], labels[part])
+            yield evaluate_with_logits(self.model, self.x, images[part], labels[part])
 
     def evaluate(self, *, full: bool) -> Evaluation:
         """Return the loss and accuracy on all held-out samples if `full`, otherwise on the probe."""
@@ -448,6 +469,18 @@ class Trainer:
                 stopping_evaluation.loss,
             ),
         )
+
+    def summarise(self) -> bytes:
+        """Return the probe's encoded `Summary`, for calibrating the common model; b"" for a private member."""
+        labels = self._probe_labels
+        logits = evaluate_with_logits(self.model, self.x, self._probe_images, labels).logits
+        if self._dataset.is_given or logits is None or not np.isfinite(logits).all():
+            return b""
+        offsets = offsets_for_held_out(self._swarm_held_out or Counter(labels.tolist()), logits.shape[1])
+        is_weighted = (
+            self.class_shares.are_classes_weighted if self._swarm_held_out else self.batches.weights is not None
+        )
+        return Summary.of(logits, labels, offsets, is_weighted=is_weighted).encode()
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
         """Compare the donors of a finished download by the held-out loss of the parts that they sent."""

@@ -28,6 +28,7 @@ from gossip.history import (
     accuracy_note,
     finding_line,
     has_model,
+    probability_lines,
 )
 from gossip.protocol.interface.routes import describe_addresses
 from gossip.ui.streams import printable
@@ -383,7 +384,7 @@ def _accuracy_caveats(event: Event) -> str:
             "the model may never have seen any"
         )
         lines[-1] += ", unless a member with --epsilon has some"
-    return "\n  ".join(lines)
+    return "\n  ".join([*lines, *probability_lines(event)])
 
 
 def _final_model_lines(event: Event) -> str:

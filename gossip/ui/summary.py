@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from gossip.history import NodeHistory, cut_off_note
+from gossip.history import NodeHistory, cut_off_note, probability_lines
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines
 from gossip.runs.result import UNKNOWN_KIND
@@ -84,7 +84,7 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
         console.say(f"cut off  {note}")
     if best := result.get("saved_instead"):  # the node whose model was saved instead of the mean
         console.say(f"apart    the nodes' models still differ, so {best['node']}'s is saved, not the mean")
-    for line in class_lines(result):
+    for line in (*class_lines(result), *probability_lines(result)):
         console.say(line)
     console.say(f"{result['seconds']:.1f} s of training, {_format_traffic(result['bytes_by_kind'])}")
     if inter_region_bytes := result.get("bytes_between_regions"):

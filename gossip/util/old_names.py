@@ -210,6 +210,7 @@ MOVED = {
     "gossip.text": "gossip.util.text",
     "gossip.thanks.weighing": "gossip.thanks.weighting",
     "gossip.torch.dealing": "gossip.torch.sharding",
+    "gossip.torch.loop_watch": "gossip.loop.loop_watch",
     "gossip.training.alone": "gossip.training.building",
     "gossip.training.common_samples": "gossip.mixing.common_samples",
     "gossip.training.conduct": "gossip.mixing.peer_stats",

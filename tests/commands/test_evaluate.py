@@ -187,4 +187,4 @@ def test_eval_of_swarm_model_reports_skipped_rows(tmp_path: Path, monkeypatch: p
     model = build_model(experiment.layers, experiment.recipe.mean, experiment.recipe.std)
     run.save_model(model, model.init(4), experiment)
     output = gossip("eval", run.path, "--data-dir", tmp_path / "new.csv").output
-    assert "only the part that a member holds out counts" in output and "left out: 30 (ill)" in output
+    assert "all rows of new.csv are evaluated" in output and "left out: 30 (ill)" in output

@@ -46,6 +46,7 @@ statuses = st.builds(
     relayed_links=st.integers(0, 2**16 - 1),
     unfrozen=st.binary(max_size=msg.UNFROZEN_BYTES_MAX),
     frozen_sketch=st.binary(max_size=msg.FROZEN_SKETCH_BYTES_MAX),
+    summary=st.binary(max_size=msg.SUMMARY_BYTES_MAX),
     buffer_sketch=st.binary(max_size=msg.BUFFER_SKETCH_BYTES_MAX),
     ignores=st.binary(max_size=msg.IGNORED_MAX * msg.SHORT_KEY_BYTES),
     disputes=st.binary(max_size=msg.SHORT_KEY_BYTES),

@@ -10,6 +10,7 @@ from gate import Gate
 from node_inputs import Start
 from own_pictures import draw
 
+from gossip.models.portable import read
 from gossip.spec import load
 from harness.live.processes import GossipProcess
 from tests.privacy.patients import write_patients
@@ -94,6 +95,13 @@ def test_members_with_different_table_layouts_train_together(
     gate.open()
     results = [node.result(100.0) for node in (founder, member)]
     assert all(result["accuracy"] == 1.0 for result in results)
+    first_model, second_model = (read(node.run / "model.safetensors") for node in (founder, member))
+    assert first_model.calibration == second_model.calibration
+    assert results[0]["log_loss"] == results[1]["log_loss"] < 0.3 and results[0]["auc"] == 1.0
+    (tmp_path / "three.csv").write_text("\n".join(["age,pressure,state", *first[:50]]))
+    for table, is_whole in ("three.csv", True), ("two.csv", False):
+        evaluation = start("eval", founder.run / "model.safetensors", "--data-dir", table, "--json").result(60.0)
+        assert (evaluation["samples"] == 50) == is_whole and evaluation["samples"] <= 50
 
 
 def test_private_member_trains_with_another(start_member: Start, start: Start, gate: Gate, tmp_path: Path) -> None:

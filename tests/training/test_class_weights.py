@@ -145,7 +145,7 @@ def test_class_weights_are_suggested_and_hashed_only_for_skewed_data() -> None:
     assert experiment_for(pictures, np.arange(60) < 6).train.class_weights == "balanced"
     assert b'"class_weights":"balanced"' in experiment_for(*patient_table()).canonical()
     mild = experiment_for(*patient_table(every=3))
-    assert b"class_weights" not in mild.canonical() and mild.train.weight_decay == 0.003
+    assert b"class_weights" not in mild.canonical() and mild.train.weight_decay == round(9 / 1_600, 4)
     assert b"class_weights" not in begin_with(Own(data=patient_table())).canonical()
 
 
@@ -154,10 +154,11 @@ def test_run_started_without_class_weights_keeps_its_settings_when_resumed(tmp_p
     rows = np.random.RandomState(1).normal(size=(200, 4)), np.arange(200) < 20
     current = begin_with(Own(data=rows)) if is_own else experiment_for(*rows)
     old = msgspec.structs.replace(
-        current, train=msgspec.structs.replace(current.train, class_weights="auto", weight_decay=0.003)
+        current,
+        train=msgspec.structs.replace(current.train, class_weights="auto", weight_decay=0.003, prior_precision=0.0),
     )
     stored = tmp_path / "spec.toml"
-    stored.write_text(old.to_toml().replace('class_weights = "auto"\n', ""))
+    stored.write_text(old.to_toml().replace('class_weights = "auto"\n', "").replace("prior_precision = 0.0\n", ""))
     assert current.hash != old.hash == current.as_begun(stored).hash
     stored.write_text(current.to_toml())
     assert current.as_begun(stored) == current

@@ -41,7 +41,7 @@ class Task:
     seed: int
     number: int = 0
     members: int = 1  # it has every `members`-th class
-    ticket: str = ""
+    ticket_file: str = ""  # it joins once this exists, so that its libraries' start-up does not count
     is_plain: bool = False  # without gossip
     rate_share: float = 1.0
     step_s: float = 0.0  # steps are paced to this
@@ -77,11 +77,18 @@ class Loop:
     def rate_at(self, swarm: Any) -> float:
         return self.rate * (1 + math.cos(math.pi * (swarm.progress if swarm else 0))) / 2
 
+    def ticket(self) -> str:
+        path = Path(self.task.ticket_file)
+        while self.task.ticket_file and not (path.exists() and path.read_text()):
+            Path(self.task.folder, f"{path.name}.awaited").write_text("yes")
+            time.sleep(0.05)
+        return path.read_text() if self.task.ticket_file else ""
+
     def on_joined(self, swarm: Any) -> None:
         """Publish the ticket. The founder then waits for a peer."""
         if swarm is not None:
             Path(self.task.folder, "ticket").write_text(swarm.ticket)
-            while swarm.members < 2 and not self.task.ticket:
+            while swarm.members < 2 and not self.task.ticket_file:
                 time.sleep(0.05)
 
     def after_step(self, swarm: Any) -> bool:
@@ -112,7 +119,7 @@ class Loop:
         Path(self.task.folder, "result.json").write_text(json.dumps(result))
 
     def run(self, join: Callable[..., Any], step: Callable[[Any, Any], None]) -> Any:
-        with contextlib.nullcontext() if self.task.is_plain else join(self.task.ticket, **self.options) as swarm:
+        with contextlib.nullcontext() if self.task.is_plain else join(self.ticket(), **self.options) as swarm:
             self.on_joined(swarm)
             for batch in self.batches():
                 step(swarm, batch)
@@ -195,7 +202,7 @@ def with_keras(loop: Loop) -> None:
     is_adam = loop.task.optimizer == "adam"
     optimizer = keras.optimizers.Adam(schedule, epsilon=1e-8) if is_adam else keras.optimizers.SGD(schedule, MOMENTUM)
     model.compile(optimizer, keras.losses.SparseCategoricalCrossentropy(from_logits=True))
-    member = gossip.keras.callback(loop.task.ticket, **loop.options)
+    member = gossip.keras.callback(loop.ticket(), **loop.options)
     watch = keras.callbacks.LambdaCallback(
         on_train_begin=lambda logs: loop.on_joined(member.swarm),
         on_train_batch_end=lambda batch, logs: loop.after_step(member.swarm) and setattr(model, "stop_training", True),

@@ -36,7 +36,7 @@ def serialize_model(run: Path) -> dict[str, Any]:
     offset = 0
     offsets: dict[int, dict[str, int]] = {}  # layer index -> parameter name -> offset
     arrays = []
-    for name, array in model_file.parameters.items():
+    for name, array in model_file.calibrated_parameters.items():
         index, _, kind = name.partition(".")
         offsets.setdefault(int(index), {})[kind.rpartition(".")[2]] = offset
         arrays.append(array.ravel())

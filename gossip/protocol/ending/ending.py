@@ -258,7 +258,7 @@ class Ending:
         if not (digest and self._settings.has_local_holdout):
             return effects
         self._evaluation.begin(now)
-        return [*effects, ev.Evaluate(full=False)]
+        return [*effects, ev.Evaluate(full=False, is_final=True)]
 
     def _why_no_mean(self) -> str:
         """Return what to tell a member that keeps its own model; "" if there are no others to share one with."""

@@ -208,6 +208,7 @@ class Evaluated:
     seconds: float = 0.0  # duration of the evaluation; 0 in a simulation
     common: tuple[float, float] | None = None  # accuracy and loss of the common model, in a run that may end early
     balanced: float | None = None  # the balanced accuracy, if the classes of these samples are imbalanced
+    summary: bytes = b""  # after `Evaluate.is_final`: for calibrating the common model (models/calibration.py)
 
 
 @dataclass(frozen=True, slots=True)
@@ -460,6 +461,7 @@ class Evaluate:
     """Evaluate our model on all held-out samples if `full`, else on a subset. Answered by Evaluated."""
 
     full: bool
+    is_final: bool = False  # the model is the common one, which members with their own samples calibrate together
 
 
 @dataclass(frozen=True, slots=True)

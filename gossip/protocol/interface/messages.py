@@ -42,6 +42,7 @@ CHUNKS_MAX = 100_000  # maximum number of chunks in a data set
 # Size limits of the fields of `Status` that describe a user's model.
 UNFROZEN_BYTES_MAX = 64
 FROZEN_SKETCH_BYTES_MAX = 17
+SUMMARY_BYTES_MAX = 512
 BUFFER_SKETCH_BYTES_MAX = 96
 SCALES_BYTES_MAX = 16
 SHORT_KEY_BYTES = 4  # length of the key prefix that identifies an ignored member
@@ -227,6 +228,7 @@ class Status:
     shares_data: bool = False  # other members draw their samples from the same data set
     proposes_cooldown: bool = False  # the member has seen most members on a plateau (early_stopping.py)
     metrics: tuple[Metric, ...] = ()  # what a user's loop has measured on its held-out samples (run_state/metrics.py)
+    summary: bytes = b""  # the common model's losses on the member's held-out samples (models/calibration.py)
 
     @property
     def ignored_names(self) -> list[str]:
@@ -243,6 +245,7 @@ class Status:
             len(self.unfrozen) <= UNFROZEN_BYTES_MAX
             and len(self.frozen_sketch) <= FROZEN_SKETCH_BYTES_MAX
             and len(self.scales) <= SCALES_BYTES_MAX
+            and len(self.summary) <= SUMMARY_BYTES_MAX
             and len(self.final_mean) <= MEAN_DIGEST_BYTES
             and len(self.buffer_sketch) <= BUFFER_SKETCH_BYTES_MAX,
             "the description of a model is too long",

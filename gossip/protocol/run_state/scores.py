@@ -40,11 +40,13 @@ class Scores:
         self._is_final = False  # whether `_own_scores` are results of the common model
         self._restored: dict[bytes, list[Score]] = {}  # other members' results, from our checkpoint
 
-    def on_evaluated(self, scores: Sequence[Score], *, is_last: bool) -> None:
+    def on_evaluated(self, scores: Sequence[Score], *, is_last: bool, summary: bytes = b"") -> None:
         """Record the results on our own held-out samples. `is_last` marks the evaluation after the final averaging."""
         self._own_scores = scores
         self._is_final = is_last
         self._unsent_rows = len(scores)
+        if summary:
+            self._membership.set_status(summary=summary)
         self.publish()
 
     def publish(self) -> None:
@@ -103,6 +105,12 @@ class Scores:
         if not self._is_final:
             return {}
         return _sum_by_class([own_rows, *(scores.final_rows.values() for _, scores in self.others())])
+
+    def final_summaries(self) -> list[bytes]:
+        """Return what the members that hold our common model have published for its calibration, in a fixed order."""
+        own = self._membership.status
+        statuses = [own, *(member.status for member, _ in self.others())]
+        return sorted(status.summary for status in statuses if status.summary and status.final_mean == own.final_mean)
 
     def missing(self) -> Counts:
         """Return the latest counts that `final_counts` lacks, from members that left, crashed or reported too late."""

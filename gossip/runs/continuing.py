@@ -1,0 +1,114 @@
+"""Prepares new data for `--init`, so that training continues a model and does not begin another.
+
+The data get the model's columns, ranges and classes, as a member's data get its swarm's. This applies to tables, and to
+photos with a backbone. A network of pixels is fine-tuned freely, because its new pictures are usually of another kind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from msgspec import UNSET
+
+from gossip.data.class_names import same_class
+from gossip.data.recipes import Recipe
+from gossip.errors import DataError, SpecError
+from gossip.runs.trained_model import TrainedModel
+from gossip.spec import from_canonical
+from gossip.spec.members_data import Own, in_form
+from gossip.spec.own_data import Prepared
+from gossip.util.text import join_first_names
+
+NAMES_SHOWN = 5
+UNKNOWN_SAMPLES = 2_000  # assumed of a model whose file does not say how many it has learnt from
+
+
+class Continuation(NamedTuple):
+    """The prepared data, and lines for the user. `keeps_classes` is False if the data are of another task."""
+
+    data: Prepared
+    notes: list[str]
+    keeps_classes: bool
+
+
+def can_be_continued(model: TrainedModel) -> bool:
+    return bool(model.columns or model.backbone)
+
+
+def prepare_continuation(model: TrainedModel, own: Own) -> Continuation:
+    """Read data as the model's own were read. New classes are added, and new columns and words are named.
+
+    Raises:
+        DataError: If the data lack what the model reads, or have only one class, which is new.
+    """
+    try:
+        source, _ = own.open(model.found.label, model.classes, model.columns)
+    except DataError:
+        if own.label or not model.found.label:
+            raise
+        source, _ = own.open("", model.classes, model.columns)  # the label column has another name
+    if bool(source.columns) != bool(model.columns):
+        given, expected = ("a table", "photos") if source.columns else ("pictures", "a table")
+        raise DataError(f"{own.name}: {given}, but the model of --init was trained on {expected}")
+    known = {label: same_class(label, model.classes) for label in source.classes}
+    new = [label for label, name in known.items() if not name]
+    absent = [name for name in model.classes if name not in known.values()]
+    keeps_classes = len(new) < len(known)
+    if not keeps_classes and len(new) < 2:
+        raise DataError(
+            f"{own.name}: has only the class {new[0]}, which the model does not know, so it would learn to answer that "
+            f"always; add some samples of its classes: {_names(model.classes)}"
+        )
+    form = _form(model, (*model.classes, *new) if keeps_classes else new, source.label)
+    answers = {label: name if keeps_classes and name else label for label, name in known.items()}
+    data = in_form(replace(own, answers=answers), form)
+    if not keeps_classes:
+        note = f"the model knows none of these classes, only {_names(model.classes)}, so its last layer begins afresh"
+        return Continuation(data, [note], keeps_classes=False)
+    notes = [f"the model keeps what it has learnt; the accuracy below is on held-out samples of {own.name} alone"]
+    if new:
+        notes.append(f"classes that are added to the model: {_names(new)}")
+    if absent:
+        notes.append(f"these data lack {_names(absent)}, so the model may answer that too rarely; add some samples")
+    return Continuation(data, notes, keeps_classes=True)
+
+
+def continued_settings(model: TrainedModel, samples: int, suggested: dict[str, Any]) -> dict[str, Any]:
+    """Return the [train] settings with which the model keeps what it has learnt, given those for a new model."""
+    earlier, was_weighted = UNKNOWN_SAMPLES, bool(model.found.calibration.offsets)
+    with suppress(SpecError):
+        experiment = from_canonical(model.found.spec)
+        was_weighted |= experiment.train.class_weights == "balanced"
+        if not experiment.recipe.is_own:
+            earlier = experiment.recipe.train_samples + experiment.train.init_samples
+    if earlier > samples:  # the larger part decides, since a few samples may be skewed by chance
+        suggested = suggested | {"class_weights": "balanced" if was_weighted else "none"}
+    # The initial weights already have the prior that the decay stands for.
+    decay = suggested.get("weight_decay", 0.0) * samples / (samples + earlier)
+    return suggested | {"init_samples": earlier, "weight_decay": float(f"{decay:.2g}")}
+
+
+def _form(model: TrainedModel, classes: Sequence[str], label: str) -> Recipe:
+    found = model.found
+    return Recipe(
+        name="continued",
+        format="float-own" if found.dtype == "float32" else "own",
+        shape=found.shape,
+        classes=tuple(classes),
+        mean=found.mean,
+        std=found.std,
+        train_samples=1,
+        test_samples=1,
+        columns=model.columns or UNSET,
+        label=label or UNSET,
+        formats=found.formats or UNSET,
+        backbone=found.backbone or UNSET,
+        backbone_sha256=found.backbone_sha256 or UNSET,
+    )
+
+
+def _names(names: Sequence[str]) -> str:
+    return join_first_names(list(names), NAMES_SHOWN)

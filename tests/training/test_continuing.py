@@ -1,0 +1,105 @@
+"""Tests that a table's model gives true probabilities, and that `--init` continues it. Trains without a network."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from gossip.commands.data import suggest_experiment
+from gossip.data.store import load_dataset
+from gossip.errors import DataError
+from gossip.protocol.interface.events import SetSwarmClasses
+from gossip.runs import RunFolder
+from gossip.runs.result import mean_model
+from gossip.runs.trained_model import TrainedModel, open_model
+from gossip.spec.members_data import Own, begin_with
+from gossip.training.building import single_node_trainer
+
+pytestmark = pytest.mark.slow
+STEPS = 2_000
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+
+
+def patients(name: str, rows: int, seed: int, offset: float = 0.0, *, with_fever: bool = False) -> np.ndarray:
+    """Write a table whose risk follows from three of eight columns, and return its labels."""
+    rng = np.random.default_rng(seed)
+    values = rng.normal(size=(rows, 8))
+    risks = 1 / (1 + np.exp(-offset - 1.2 * values[:, :3].sum(1)))
+    labels = np.where(rng.random(rows) < risks, "ill", "well").astype(object)
+    if with_fever:
+        values[::4, 0] += 6
+        labels[::4] = "fever"
+    lines = (",".join([*(f"{value:.2f}" for value in row), label]) for row, label in zip(values, labels, strict=True))
+    Path(name).write_text("\n".join(["a,b,c,d,e,f,g,h,outcome", *lines]))
+    return labels
+
+
+def train(table: str, init: str = "") -> tuple[TrainedModel, dict[str, Any]]:
+    experiment = suggest_experiment(Path(table), 1, "", init, {})
+    dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
+    trainer = single_node_trainer(experiment, dataset, np.arange(len(dataset.train_labels)))
+    for step in range(STEPS):
+        trainer.progress = step / STEPS
+        trainer.step()
+    run = RunFolder.create(experiment, Path(table).with_suffix(""))
+    result = mean_model(experiment, run, [trainer.x], trainer.model, dataset)
+    return open_model(run.path), result
+
+
+def accuracy(model: TrainedModel, labels: np.ndarray) -> float:
+    return float(np.mean(np.array(model.predict("next.csv", warn=False)[0]) == labels))
+
+
+def test_small_table_gets_nearly_the_true_probabilities() -> None:
+    """The true risks have a log loss of 0.45."""
+    patients("small.csv", 400, 1)
+    labels = patients("next.csv", 3_000, 2)
+    model, result = train("small.csv")
+    assert model.evaluate("next.csv", labels == "well").loss < 0.5
+    assert 0.35 < result["log_loss"] < 0.6 and 0.75 < result["auc"] < 0.95
+
+
+def test_rare_class_is_found_at_its_real_risk_also_after_more_training() -> None:
+    patients("old.csv", 4_000, 1, offset=-5)
+    patients("new.csv", 150, 4, offset=-5)
+    is_ill = patients("next.csv", 5_000, 2, offset=-5) == "ill"
+    for model in (train("old.csv")[0], train("new.csv", "old")[0]):
+        answers, probabilities = model.predict("next.csv", warn=False)
+        assert probabilities[:, 0].mean() == pytest.approx(is_ill.mean(), rel=0.3)
+        assert np.mean(np.array(answers)[is_ill] == "ill") > 0.6
+
+
+def test_few_new_rows_erase_nothing_and_a_new_class_is_added(capsys: Any) -> None:
+    patients("old.csv", 3_000, 1)
+    patients("new.csv", 100, 2)
+    labels = patients("next.csv", 3_000, 3)
+    old, new = train("old.csv")[0], train("new.csv", "old")[0]
+    assert accuracy(new, labels) > accuracy(old, labels) - 0.01 and new.columns == old.columns
+
+    patients("third.csv", 160, 5, with_fever=True)
+    third = train("third.csv", "new")[0]
+    assert third.classes == ("ill", "well", "fever") and "added to the model: fever" in capsys.readouterr().out
+    assert accuracy(third, patients("next.csv", 3_000, 3, with_fever=True)) > accuracy(old, labels) - 0.02
+
+    Path("one.csv").write_text(Path("new.csv").read_text().replace("ill", "flu").replace("well", "flu"))
+    with pytest.raises(DataError, match="only the class flu, which the model does not know"):
+        train("one.csv", "old")
+
+
+def test_members_decay_follows_the_rows_of_all_and_reveals_none() -> None:
+    patients("own.csv", 500, 1)
+    experiment = begin_with(Own(data=Path("own.csv")))
+    dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
+    trainer = single_node_trainer(experiment, dataset, np.arange(len(dataset.train_labels)))
+    assert experiment.train.weight_decay == 0.003
+    assert trainer.optimizer.extra_decay + 0.003 == pytest.approx(9 / 400, rel=0.1)
+    trainer.set_swarm_classes(SetSwarmClasses({0: 200, 1: 200}, {0: 0.5, 1: 0.5}, 4.0, 400.0))
+    assert trainer.optimizer.extra_decay + 0.003 == pytest.approx(9 / 1600, rel=0.1)
