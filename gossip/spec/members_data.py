@@ -162,9 +162,9 @@ class Own:
         if has_named_columns(images):
             return from_frame(images, labels, options)
         if is_photo_list(images):
-            source, key = from_photo_list(images, labels, "images")
+            source, key = from_photo_list(images, labels, "images", are_classes_known=bool(classes))
         else:
-            source = from_arrays([(images, labels, None)], "images")
+            source = from_arrays([(images, labels, None)], "images", are_classes_known=bool(classes))
             encoded_labels = msgspec.json.encode([item.label for item in source.items])
             key = hashlib.sha256(np.ascontiguousarray(images).tobytes() + encoded_labels).digest()
         refuse_unused_options(source, options, self.name)
@@ -390,8 +390,12 @@ def _convert_source(local_data: Own, source: Source, recipe: Recipe, class_by_la
     reader: Reader = Selection([source.reader] * len(kept_indices), kept_indices)
     if recipe.columns:
         try:
+            options = local_data.effective_read_options
+            is_founder = bool(local_data.new_run_command)  # the columns came from its table, so it must keep them
             reader = Pixels(
-                encode_rows_for_swarm(source, kept_indices, recipe, local_data.name, local_data.effective_read_options)
+                encode_rows_for_swarm(
+                    source, kept_indices, recipe, local_data.name, options, may_lack_columns=not is_founder
+                )
             )
         except DataError as error:
             raise DataError(str(error) + local_data.remedy) from error

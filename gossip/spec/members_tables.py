@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
 from gossip.data.recipes import COLUMN_CHARS_MAX, Recipe
+from gossip.data.sources.absent_columns import ABSENT_WARNING, absent_columns
 from gossip.data.sources.column import TableColumn, as_text
 from gossip.data.sources.dates import parse_dates
 from gossip.data.sources.differences import Difference, differences, unused_titles
@@ -215,7 +216,13 @@ def _convert_units(cells: dict[str, Sequence[str]], fields: dict[str, Field], re
 
 
 def encode_rows_for_swarm(
-    source: Source, rows: Sequence[int], recipe: Recipe, name: str, options: ReadOptions
+    source: Source,
+    rows: Sequence[int],
+    recipe: Recipe,
+    name: str,
+    options: ReadOptions,
+    *,
+    may_lack_columns: bool = False,
 ) -> Inputs:
     """Encode a table for the swarm's model, and add warnings about lost values to the source.
 
@@ -225,6 +232,7 @@ def encode_rows_for_swarm(
         recipe: The swarm's recipe, with its columns.
         name: The table's name in errors.
         options: How the table is read. With a schema or differential privacy, each row is encoded independently.
+        may_lack_columns: Whether a few absent columns are treated as missing values.
 
     Raises:
         DataError: If the table lacks a column, or a numeric column holds only text or has an incompatible unit.
@@ -235,8 +243,15 @@ def encode_rows_for_swarm(
     names = [feature for feature, _, _ in recipe.columns]
     fields = _merge_fields(source, cells, recipe, row_by_row=row_by_row)
     _convert_units(cells, fields, recipe, name)
-    table = compute_named_features(names, cells, name, fields, row_by_row=options.schema is not None)
+    absent = (
+        absent_columns(recipe.columns, cells, source.fields, name, by_titles_only=row_by_row)
+        if may_lack_columns
+        else []
+    )
+    empty_columns = dict.fromkeys(absent, [""] * len(rows))
+    table = compute_named_features(names, cells | empty_columns, name, fields, row_by_row=options.schema is not None)
     warnings = source.diagnostics
+    warnings.add(ABSENT_WARNING, *absent)
     warnings.clear_feature_warnings()  # the swarm's recipe defines the features, not this table
     for difference in differences(recipe.columns, cells, table, fields):
         if difference.kind != "was constant":

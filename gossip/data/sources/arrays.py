@@ -20,10 +20,20 @@ from numpy.typing import NDArray
 from gossip.data.recipes import PIXEL_BYTES_MAX
 from gossip.data.sources.features import numeric_features
 from gossip.data.sources.labels import normalise_integer_labels
+from gossip.data.sources.other_tasks import (
+    IMAGE_TO_IMAGE,
+    MULTI_LABEL,
+    REGRESSION,
+    SEGMENTATION,
+    TIME_SERIES,
+    VIDEO,
+    check_labels,
+    other_task_error,
+)
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.plain_pickle import read_plain_pickle
 from gossip.data.sources.scaling import fit_and_scale, is_square_image_size
-from gossip.data.sources.source import Item, Pixels, Source
+from gossip.data.sources.source import DataDiagnostics, Item, Pixels, Source
 from gossip.data.sources.trees import COMPRESSION_RATIO_MAX, Tree, read_at_most
 from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
@@ -40,16 +50,19 @@ IDX_TYPES = {8: ">u1", 9: ">i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
 Part = tuple[Any, Any, bool | None]  # images, labels, whether they are held out
 
 
-def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -> Source:
+def from_arrays(
+    parts: Sequence[Part], name: str, classes: Sequence[str] = (), *, are_classes_known: bool = False
+) -> Source:
     """Build a source from in-memory images or rows of numbers.
 
     Args:
         parts: One (samples, labels, is_held_out) tuple per split.
         name: The name of the data in messages.
         classes: Optional class names for the labels 0, 1, ...
+        are_classes_known: Whether a run, a model or the user has set the classes, so that any labels are accepted.
 
     Raises:
-        DataError: If an array is empty or has an unsupported shape or type.
+        DataError: If an array is empty or has an unsupported shape or type, or the labels are not classes.
     """
     images: list[NDArray[Any]] = []
     items: list[Item] = []
@@ -63,6 +76,8 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
             column_names = [str(title) for title in getattr(samples, "columns", [])]
             column_names = column_names or [f"column {number + 1}" for number in range(values.shape[1])]
             images.append(values.astype(np.float64))
+        elif _are_sequences(values):
+            raise other_task_error(f"{name}: each sample has the shape {list(values.shape[1:])}", TIME_SERIES)
         else:
             images.append(as_pixels(values, name))
         if len(values) != len(label_texts):
@@ -74,21 +89,28 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
     if classes and {item.label for item in items} <= {str(number) for number in range(len(classes))}:
         items = [item._replace(label=classes[int(item.label)]) for item in items]
     joined = np.concatenate(images)
+    diagnostics = DataDiagnostics()
+    all_labels = [item.label for item in items]
     if not column_names:
-        return Source(items, Pixels(joined))
+        if not are_classes_known:
+            check_labels(all_labels, name, diagnostics)
+        return Source(items, Pixels(joined), diagnostics)
     features = (
         feature
         for title, values in zip(column_names, joined.T, strict=True)
         for feature in numeric_features(title, values)
     )
     columns, rows = fit_and_scale(features)
+    if not are_classes_known:
+        title = str(getattr(parts[0][1], "name", None) or "")  # of a pandas Series
+        check_labels(all_labels, name, diagnostics, title=title, features=rows.reshape(len(rows), -1))
 
     def cells() -> dict[str, list[str]]:
         return {
             title: [f"{number:.15g}" for number in values] for title, values in zip(column_names, joined.T, strict=True)
         }
 
-    return Source(items, Pixels(rows), columns=columns, cells=cells, dtype="float32")
+    return Source(items, Pixels(rows), diagnostics, columns=columns, cells=cells, dtype="float32")
 
 
 def _are_flattened_images(rows: NDArray[Any]) -> bool:
@@ -100,6 +122,13 @@ def _are_flattened_images(rows: NDArray[Any]) -> bool:
         return False
     sample = rows[:: max(1, len(rows) // SAMPLED_ROWS)]
     return bool(sample.min(initial=0) >= 0) or len(np.unique(sample)) <= DISTINCT_PIXEL_VALUES_MAX
+
+
+def _are_sequences(values: NDArray[Any]) -> bool:
+    """Return whether samples are long series of a few measurements, whose values cannot be pixels."""
+    if values.ndim != 3 or values.dtype.kind != "f" or max(values.shape[1:]) < 4 * min(values.shape[1:]):
+        return False
+    return bool(values.max() > 255 or (values.min() < 0 and np.abs(values).max() > 1))
 
 
 def _as_array(samples: Any, name: str) -> NDArray[Any]:
@@ -126,6 +155,8 @@ def as_pixels(samples: Any, name: str) -> NDArray[np.uint8]:
         values = values[..., np.newaxis]
     if values.ndim == 4 and values.shape[3] not in (1, 3, 4) and values.shape[1] in (1, 3, 4):
         values = values.transpose(0, 2, 3, 1)  # PyTorch's order
+    if values.ndim == 5 and values.size:
+        raise other_task_error(f"{name}: each sample has the shape {list(values.shape[1:])}", VIDEO)
     if values.ndim != 4 or values.shape[3] not in (1, 3, 4) or not values.size:
         raise DataError(
             f"{name}: images have the shape {list(np.shape(samples))}; expected [n, height, width] or "
@@ -161,6 +192,8 @@ def _to_uint8(values: NDArray[Any], name: str) -> NDArray[np.uint8]:
 
 def labels_to_strings(labels: Any, name: str) -> list[str]:
     """Convert numeric, string or one-hot labels to strings. Raises DataError if they are not class labels."""
+    if _are_tag_lists(labels):
+        raise other_task_error(f"{name}: the labels are lists of different lengths", MULTI_LABEL)
     # Use dtype object, because a string array pads every element to the length of the longest.
     is_text = isinstance(labels, list | tuple) and any(isinstance(label, str | bytes) for label in labels)
     try:
@@ -171,6 +204,8 @@ def labels_to_strings(labels: Any, name: str) -> list[str]:
         values = values[:, 0]
     if values.ndim == 2 and values.dtype.kind in "buif" and (np.sort(values, axis=1)[:, :-1] == 0).all():
         values = values.argmax(axis=1)  # one-hot labels: all but the largest value of each row are 0
+    if values.ndim > 1 and values.size and values.dtype.kind in "buif":
+        raise _label_array_error(values, name)
     if values.ndim != 1 or values.dtype.kind not in "buifUSO":
         raise DataError(f"{name}: labels have the shape {list(values.shape)}; expected [n], one for each image")
     missing_index = next(
@@ -179,18 +214,35 @@ def labels_to_strings(labels: Any, name: str) -> list[str]:
     if missing_index is not None:
         raise DataError(f"{name}: the label with the index {missing_index} is missing; expected one for each image")
     if values.dtype.kind == "f" and not (values == np.rint(values)).all():
-        raise DataError(
-            f"{name}: labels are numbers such as {values[values != np.rint(values)][0]:g}; expected classes"
-        )
+        example = values[values != np.rint(values)][0]
+        raise other_task_error(f"{name}: labels are numbers such as {example:g}", REGRESSION)
     return normalise_integer_labels(
         [label.decode() if isinstance(label, bytes) else str(label).strip() for label in values.tolist()]
     )
 
 
+def _are_tag_lists(labels: Any) -> bool:
+    is_sequence = isinstance(labels, list | tuple) or (getattr(labels, "ndim", 0) == 1 and labels.dtype == object)
+    if not is_sequence or not all(isinstance(label, list | tuple | set) for label in labels):
+        return False
+    return len(set(map(len, labels))) > 1
+
+
+def _label_array_error(values: NDArray[Any], name: str) -> DataError:
+    """Explain labels that have several numbers for each sample, and are not one-hot."""
+    evidence = f"{name}: labels have the shape {list(values.shape)}"
+    if values.ndim > 2:
+        is_picture = values.ndim == 4 and 3 in (values.shape[1], values.shape[3])
+        return other_task_error(evidence, IMAGE_TO_IMAGE if is_picture else SEGMENTATION)
+    if np.isin(values, (0, 1)).all():
+        return other_task_error(f"{evidence}, with several ones in a row", MULTI_LABEL)
+    return other_task_error(evidence, REGRESSION, "If they are probabilities of classes, pass labels.argmax(axis=1)")
+
+
 # -- Files ---------------------------------------------------------------------------------------------------------
 
 
-def from_npz(content: bytes, name: str) -> Source:
+def from_npz(content: bytes, name: str, *, are_classes_known: bool = False) -> Source:
     """Read an .npz file with arrays such as images and labels, or x_train and y_train. Raises DataError."""
     try:
         with np.load(io.BytesIO(content), allow_pickle=False) as archive:
@@ -201,7 +253,7 @@ def from_npz(content: bytes, name: str) -> Source:
         raise DataError(
             f"{name}: cannot be read ({error}); expected arrays of numbers, saved by numpy.savez"
         ) from error
-    return from_arrays(_pair_images_with_labels(arrays, name), name)
+    return from_arrays(_pair_images_with_labels(arrays, name), name, are_classes_known=are_classes_known)
 
 
 def _pair_images_with_labels(arrays: Mapping[str, Any], name: str) -> list[Part]:
@@ -215,6 +267,8 @@ def _pair_images_with_labels(arrays: Mapping[str, Any], name: str) -> list[Part]
                 by_split.setdefault((HELD_OUT_BY_SPLIT.get(part), part), {})[kind] = array
                 break
     pairs = [(pair["images"], pair["labels"], held_out) for (held_out, _), pair in by_split.items() if len(pair) == 2]
+    if not pairs and any(re.search("mask|seg", key.casefold()) for key in arrays):
+        raise other_task_error(f"{name}: holds {', '.join(arrays)}", SEGMENTATION)
     if not pairs:
         raise DataError(f"{name}: holds {', '.join(arrays) or 'nothing'}; expected two arrays, images and labels")
     return pairs
@@ -223,7 +277,7 @@ def _pair_images_with_labels(arrays: Mapping[str, Any], name: str) -> list[Part]
 def from_idx(tree: Tree, names: Sequence[str]) -> Source:
     """Read MNIST-style files such as train-images-idx3-ubyte and train-labels-idx1-ubyte.gz. Raises DataError."""
     arrays = {name.casefold().replace("t10k", "test"): _idx_array(tree.read(name), name) for name in names}
-    return from_arrays(_pair_images_with_labels(arrays, ", ".join(names)), "images")
+    return from_arrays(_pair_images_with_labels(arrays, ", ".join(names)), "images", are_classes_known=True)
 
 
 def _idx_array(content: bytes, name: str) -> NDArray[Any]:
@@ -261,4 +315,4 @@ def from_cifar(tree: Tree, names: Sequence[str]) -> Source:
             parts.append((table["data"], labels, "test" in name.rpartition("/")[2]))
     if not parts:
         raise DataError(f"{', '.join(names)}: expected CIFAR's batches, with data and labels")
-    return from_arrays(parts, "CIFAR", classes)
+    return from_arrays(parts, "CIFAR", classes, are_classes_known=True)

@@ -30,9 +30,11 @@ from gossip.data.sources.from_names import label_by_file_name, label_teachable_m
 from gossip.data.sources.from_table import label_by_schema, label_by_table, label_by_tables
 from gossip.data.sources.groups import resolve_group_splits
 from gossip.data.sources.labels import normalise_integer_labels
+from gossip.data.sources.other_tasks import OWN_LOOP, check_labels
 from gossip.data.sources.parts import have_common_subfolders
 from gossip.data.sources.photo_schema import infer_photo_schema, is_in_test_folder, label_by_layout
 from gossip.data.sources.picture_files import UNREADABLE_PHOTO_REASONS
+from gossip.data.sources.picture_tasks import check_boxes, check_class_folders, check_unlabelled_pictures
 from gossip.data.sources.recognising import tables_by_content
 from gossip.data.sources.schema import Field, PhotoLayout, ReadOptions, Schema
 from gossip.data.sources.schema_inference import apply_label_and_group_options
@@ -88,7 +90,7 @@ def from_pictures(tree: Tree, path: Path, label: str, options: ReadOptions, tabl
     if options.schema:
         items, labelling_report, reason = _label_by_schema(tree, path, label, options, table)
     else:
-        items, labelling_report, reason = _guess_labels(tree, path, label, options, table)
+        items, labelling_report, reason = _guess_classes(tree, path, label, options, table)
         if options.is_private:
             _refuse_unstable_labels(tree, items, lambda subset: _guess_labels(subset, path, label, options, table)[0])
             options.on_guess(f"where the classes come from: {labelling_report.classes_from}")
@@ -145,6 +147,31 @@ def _refuse_unstable_labels(tree: Tree, items: list[Item], label_all: Callable[[
         }
 
     refuse_unstable(guess, len(tree.pictures), tree.pictures.__getitem__)
+
+
+def _guess_classes(tree: Tree, path: Path, label: str, options: ReadOptions, table: str) -> Labelling:
+    """Guess the labels. Raises DataError if they are not classes, or the pictures are laid out for another task."""
+    try:
+        items, labelling_report, reason = _guess_labels(tree, path, label, options, table)
+    except NoListedPicturesError:
+        raise
+    except DataError:
+        if not label:
+            if_mistaken = f"If they have classes, say where with --label: a column, folder:N or {FILE_NAME}"
+            check_unlabelled_pictures(tree, str(path), if_mistaken)
+        raise
+    labels = [item.label for item in items]
+    if len(set(labels)) < (1 if options.known_classes else 2):
+        check_unlabelled_pictures(tree, str(path))
+    elif not options.known_classes:
+        are_folders = reason == NOT_IN_CLASS_FOLDER
+        if are_folders and not label:
+            check_class_folders(tree, items, str(path))
+        is_table_guessed = reason == NOT_IN_TABLE and not (table or label)
+        check_boxes(tree, str(path), labelling_report, is_table_guessed=is_table_guessed)
+        title = labelling_report.table_schema.column_with("label") if labelling_report.table_schema else ""
+        check_labels(labels, str(path), labelling_report, title=title, are_called_classes=are_folders)
+    return items, labelling_report, reason
 
 
 def _guess_labels(tree: Tree, path: Path, label: str, options: ReadOptions, table: str) -> Labelling:
@@ -288,6 +315,7 @@ def _build_source(
             f"{path}: pictures {problem}; expected a folder for each of two classes at least, a table that names the "
             f"files and their labels, or names such as cat_1.jpg with --label {FILE_NAME}"
             + "".join(f"; {line}" for line in report_lines)
+            + ("" if classes else f". To learn without labels, {OWN_LOOP}")
         )
     diagnostics.add("labels with no remaining pictures", *sorted({item.label for item in items} - classes))
     names = [item.name for item in unique_items]

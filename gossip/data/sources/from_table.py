@@ -24,6 +24,14 @@ from gossip.data.sources.labels import (
     normalise_title,
     unify_label_spellings,
 )
+from gossip.data.sources.other_tasks import (
+    CAPTIONS,
+    IMAGE_TO_IMAGE,
+    MULTI_LABEL,
+    are_sentences,
+    check_labels,
+    other_task_error,
+)
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT, is_held_out_path
 from gossip.data.sources.picture_files import is_picture
 from gossip.data.sources.schema import Dialect, Field, ReadOptions, Role, Schema
@@ -146,10 +154,8 @@ def _label_candidate_pictures(
         raise DataError(f"{table}: names pictures, but its column of labels is empty")
     multi_label_names = [name for name, rows_of_name in items.items() if len({item.label for item in rows_of_name}) > 1]
     if len(multi_label_names) * 2 > len(items):
-        raise DataError(
-            f"{table}: names several classes for most pictures, such as {multi_label_names[0]}; "
-            "gossip learns one class per picture"
-        )
+        evidence = f"{table}: names several classes for most pictures, such as {multi_label_names[0]}"
+        raise other_task_error(evidence, CAPTIONS if are_sentences(set(labels)) else MULTI_LABEL)
     diagnostics.table_schema = schema
     return _single_label_items(items, table, diagnostics)
 
@@ -254,11 +260,7 @@ def _labels(
         others = [index for index in range(len(headers)) if index != file_column and any(row[index] for row in body)]
         if len(others) == 1:
             column = others[0]
-            if 2 * len({row[column] for row in body}) > max(len(body), EVIDENCE_MIN):
-                raise DataError(
-                    f"{table}: {headers[column] or 'its only other column'} differs in most rows, as captions do; "
-                    "expected a column of classes"
-                )
+            _refuse_unique_cells([row[column] for row in body], headers[column] or "its only other column", table)
         elif len(others) > 1 and all(row[n].removesuffix(".0") in ("0", "1") for row in body for n in others):
             diagnostics.classes_from = f"the columns of {table}, which has one column per class"
             return _decode_one_hot(headers, body, others, table), None
@@ -269,11 +271,25 @@ def _labels(
     return [row[column] for row in body], column
 
 
+def _refuse_unique_cells(cells: Sequence[str], title: str, table: str) -> None:
+    """Raise DataError if a column differs in most rows, and say which task it may be for."""
+    if 2 * len(set(cells)) <= max(len(cells), EVIDENCE_MIN):
+        return
+    if all(map(is_picture, cells)):
+        raise other_task_error(f"{table}: {title} names a second picture in each row", IMAGE_TO_IMAGE)
+    evidence = f"{table}: {title} differs in most rows"
+    if are_sentences(cells):
+        raise other_task_error(evidence, CAPTIONS)
+    check_labels(cells, table, DataDiagnostics(), title=title)
+    raise DataError(f"{evidence}, as captions do; expected a column of classes")
+
+
 def _decode_one_hot(headers: Sequence[str], body: Rows, columns: Sequence[int], table: str) -> list[str]:
     """Decode labels from one-hot columns."""
     marked = [[number for number in columns if row[number].startswith("1")] for row in body]
     if any(len(hot_columns) > 1 for hot_columns in marked):
-        raise DataError(f"{table}: some rows have 1 in several columns; expected one class for each picture")
+        evidence = f"{table}: some rows have 1 in several columns"
+        raise other_task_error(evidence, MULTI_LABEL, f"--label {headers[columns[0]] or columns[0] + 1} chooses one")
     return [headers[hot_columns[0]] if hot_columns else "" for hot_columns in marked]
 
 

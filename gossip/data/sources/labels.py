@@ -1,6 +1,6 @@
 """Finds a table's label column, and turns its cells into classes.
 
-A column's title is its name in the header. A "quantity" is a regression target, such as a price.
+A column's title is its name in the header.
 """
 
 from __future__ import annotations
@@ -9,13 +9,8 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
-import numpy as np
-
 from gossip.data.class_names import same_class
-from gossip.data.sources.column import TableColumn
-from gossip.data.sources.field_inference import infer_field
 from gossip.data.sources.source import DataDiagnostics
-from gossip.data.sources.table import title_words
 from gossip.errors import DataError
 from gossip.util.text import normalised
 
@@ -28,9 +23,6 @@ LABEL_WORDS = (
 SPLIT_TITLES = ("split", "set", "subset", "partition", "fold", "usage")  # titles of a column with train and test
 UNLABELLED = {"", "na", "n/a", "#n/a", "nan", "null", "?"}  # in lower case
 CLASSES_MAX = 65_536  # a label is stored as uint16
-QUANTITY_VALUES_MIN = 21  # distinct numbers needed to suspect a regression target; fewer may be ratings
-# If a column's title has one of these words, its numbers are class IDs and not a regression target.
-CODE_WORDS = {"class", "category", "code", "id"}
 
 
 def label_column(headers: Sequence[str], label_option: str, table: str) -> int | None:
@@ -98,42 +90,3 @@ def declared_labels(cells: Sequence[str], classes: Sequence[str]) -> list[str]:
 def _comparison_key(label: str) -> str:
     text = normalised("NFKC", label).casefold().rstrip(". ")
     return text if len(text) > 1 else label
-
-
-def check_labels(labels: Sequence[str], title: str, table: str, *, are_classes_known: bool) -> None:
-    """Raise DataError if there are too many classes, or if the labels look like a regression target.
-
-    The second check is skipped with `are_classes_known`, which means that an existing run or model has already set the
-    classes.
-    """
-    count = len(set(labels))
-    if count > CLASSES_MAX:
-        raise DataError(f"{table}: {title} has {count:,} classes; gossip learns {CLASSES_MAX:,} at most")
-    problem = f"{table}: {title} has {count:,} different values in {len(labels):,} rows"
-    if count >= QUANTITY_VALUES_MIN and not are_classes_known and _is_regression_target(TableColumn(labels), title):
-        raise DataError(
-            f"{problem}; that looks like a quantity, but gossip trains classifiers; add a column with a few ranges, "
-            "such as low and high, and name it with --label NAME. If these numbers are classes, name the column "
-            '"class". To predict the quantity itself, adapt examples/regression.py'
-        )
-    if count > len(labels) / 2:
-        raise DataError(
-            f"{problem}; expected a class for each row, since gossip trains classifiers; choose another column with "
-            "--label NAME"
-        )
-
-
-def _is_regression_target(column: TableColumn, title: str) -> bool:
-    field = infer_field(column)
-    if field.type != "number" or not CODE_WORDS.isdisjoint(title_words(title)):
-        return False
-    values = column.numbers(field)
-    numbers, counts = np.unique(values[np.isfinite(values)], return_counts=True)
-    if field.unit or (numbers % 1).any():
-        return True
-    if counts.min() >= max(5, counts.max() / 1.2):  # equally frequent values suggest a balanced set of classes
-        return False
-    # Class indices start near 0 and have few gaps. Counts and ages do too, so the title must tell them apart.
-    looks_like_class_indices = numbers[0] >= -1 and numbers[-1] <= 2 * len(numbers)
-    is_named_like_label = normalise_title(title) in LABEL_WORDS or title.startswith("column ")
-    return not (looks_like_class_indices and (is_named_like_label or counts.min() == counts.max()))

@@ -15,6 +15,7 @@ from PIL import Image, ImageOps
 
 from gossip.data.images import DECODE_ERRORS, picture_content
 from gossip.data.sources.arrays import as_pixels, labels_to_strings
+from gossip.data.sources.other_tasks import check_labels
 from gossip.data.sources.source import Item, Pictures, Pixels, Reader, Selection, Source
 from gossip.errors import DataError, cause
 
@@ -36,13 +37,14 @@ def is_photo_list(images: Any) -> bool:
     return (is_object_or_text_column or len(shapes) > 1) and any(len(shape) > 1 for shape in shapes)
 
 
-def from_photo_list(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
+def from_photo_list(images: Any, labels: Any, name: str, *, are_classes_known: bool = False) -> tuple[Source, bytes]:
     """Build a source from a list of photos. Files are read lazily.
 
     Args:
         images: Paths, file contents, PIL images or arrays.
         labels: One label per photo.
         name: The name of the data in messages.
+        are_classes_known: Whether a run, a model or the user has set the classes, so that any labels are accepted.
 
     Returns:
         The source, and a fingerprint of the photos and labels for caching.
@@ -65,6 +67,8 @@ def from_photo_list(images: Any, labels: Any, name: str) -> tuple[Source, bytes]
     source = Source(items, Selection(readers, [0] * len(readers)))  # each reader holds one photo, at index 0
     source.diagnostics.file_count = len(items)
     source.diagnostics.classes_from = "the labels that were given"
+    if not are_classes_known:
+        check_labels(label_texts, name, source.diagnostics)
     return source, hasher.digest()
 
 

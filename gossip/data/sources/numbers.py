@@ -21,8 +21,9 @@ from gossip.data.sources.arrays import as_pixels
 from gossip.data.sources.column import Cells, TableColumn, as_text, select_rows
 from gossip.data.sources.features import Feature, category_features, date_features, numeric_features
 from gossip.data.sources.groups import group_ids, resolve_group_splits
-from gossip.data.sources.labels import UNLABELLED, check_labels, declared_labels, unify_label_spellings
+from gossip.data.sources.labels import UNLABELLED, declared_labels, unify_label_spellings
 from gossip.data.sources.numerals import MISSING
+from gossip.data.sources.other_tasks import TEXT, check_class_count, check_labels, other_task_error
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.scaling import fit_and_scale, is_square_image_size
 from gossip.data.sources.schema import CORRECT_SCHEMA_ADVICE, INFER, Field, ReadOptions, Schema
@@ -125,15 +126,16 @@ class _TableReader:
             raise self._no_features_error()
         rows, items = self._items()
         if not self._options.schema:
-            labels = [item.label for item in items]
-            check_labels(labels, self._label, self._name, are_classes_known=bool(self._options.known_columns))
-            self._schema = replace(self._schema, classes=natural_sorted(set(labels)))
+            self._schema = replace(self._schema, classes=natural_sorted({item.label for item in items}))
             if (pixels := self._pixels(rows)) is not None:
+                self._check_labels(items, None)
                 return Source(items, Pixels(as_pixels(pixels, self._name)), self._diagnostics)
         with np.errstate(over="ignore", invalid="ignore"):  # high - low overflows for numbers near 1e308
             features, images = fit_and_scale(self._features(rows))
         if not features:
             raise self._no_features_error()
+        if not self._options.schema:
+            self._check_labels(items, images.reshape(len(items), -1))
         inputs = {
             title: column.cells
             for title, column in self._columns.items()
@@ -152,6 +154,12 @@ class _TableReader:
         return Source(  # None stands for `photos`, which a table does not have
             items, reader, self._diagnostics, features, self._label, cells, "float32", None, self._schema, formats
         )
+
+    def _check_labels(self, items: Sequence[Item], features: NDArray[np.float32] | None) -> None:
+        labels = [item.label for item in items]
+        if not (self._options.known_columns or self._options.known_classes):
+            check_labels(labels, self._name, self._diagnostics, title=self._label, features=features)
+        check_class_count(labels, self._label, self._name)
 
     def _items(self) -> tuple[NDArray[np.intp], list[Item]]:
         """Return the indices of the usable rows, and an item for each."""
@@ -288,12 +296,8 @@ class _TableReader:
     def _no_features_error(self) -> DataError:
         others = [title for title in self._columns if title != self._label]
         if texts := [title for title in others if is_free_text(self._columns[title])]:
-            return DataError(
-                f"{self._name}: {join_first_names(texts, 3)} holds free text, and no other column can be learnt from; "
-                "expected numbers, categories or dates. "
-                "Add columns with an embedding of the text, or train a language model "
-                "with gossip.torch.join"
-            )
+            problem = f"{join_first_names(texts, 3)} holds free text, and no other column can be learnt from"
+            return other_task_error(f"{self._name}: {problem}", TEXT)
         unusable = f"; constant, ignored or different in each row: {join_first_names(others, 10)}" if others else ""
         return DataError(f"{self._name}: no column to learn from apart from the label{unusable}")
 

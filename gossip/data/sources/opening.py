@@ -18,6 +18,7 @@ from gossip.data.sources.arrays import from_cifar, from_idx, from_npz
 from gossip.data.sources.from_pictures import NoListedPicturesError, from_pictures
 from gossip.data.sources.from_table import SAMPLED_ROWS, has_picture_column
 from gossip.data.sources.numbers import table_source
+from gossip.data.sources.other_tasks import check_file_types
 from gossip.data.sources.parquet import from_parquet
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, PICTURE_SUFFIXES, UNREADABLE_PHOTO_REASONS, is_picture
 from gossip.data.sources.quick_table import FAST_READER_BYTES_MIN, read_columns
@@ -91,7 +92,7 @@ def _open(path: Path, label: str, options: ReadOptions) -> Source:
             f"{path}: no such file or folder; expected pictures in a folder per class, or a table of labels"
         )
     if path.is_file() and path.suffix.lower() == ".npz":
-        return from_npz(path.read_bytes(), path.name)
+        return from_npz(path.read_bytes(), path.name, are_classes_known=bool(options.known_classes))
     if path.is_file() and is_parquet(path):
         return from_parquet({path.name: path}, label, options)
     if is_table(path):
@@ -214,9 +215,10 @@ def _open_without_pictures(tree: Tree, path: Path, label: str, options: ReadOpti
         details = "; ".join(format_count_line(reason, len(names), names) for reason, names in unreadable.items())
         raise DataError(f"{path}: no pictures there that can be read, but {details}")
     if len(data_files) == 1 and data_files[0].lower().endswith(".npz"):
-        return from_npz(tree.read(data_files[0]), data_files[0])
+        return from_npz(tree.read(data_files[0]), data_files[0], are_classes_known=bool(options.known_classes))
     if len(data_files) == 1:
         return _from_table_content(tree.read(data_files[0]), data_files[0], label, options)
+    check_file_types(tree.names, data_files, str(path))
     if data_files and not any(name.lower().endswith(".npz") for name in data_files):
         unpack_advice = "" if path.is_dir() else "unpack it, and "
         raise DataError(

@@ -28,6 +28,7 @@ from gossip.data.sources.labels import (
     unify_label_spellings,
 )
 from gossip.data.sources.numbers import table_source
+from gossip.data.sources.other_tasks import check_labels
 from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.schema import INFER, Dialect, ReadOptions
 from gossip.data.sources.source import DataDiagnostics, Item, Pictures, Source
@@ -92,6 +93,8 @@ def from_parquet(files: Mapping[str, Path], label_option: str = "", options: Rea
     if len({*labels}) < 2:
         problem = f"one, {labels[0]}" if labels else "; ".join(diagnostics.lines()) or "no rows"
         raise DataError(f"{first_name}: expected pictures of two classes at least, but found {problem}")
+    if not (all_class_names or options.known_classes or options.schema):
+        check_labels(labels, first_name, diagnostics, title=label or "")
 
     def content(index: int) -> bytes:
         column, row = locations[index]

@@ -28,6 +28,7 @@ from gossip.data.sources.groups import (
 )
 from gossip.data.sources.labels import SPLIT_TITLES, label_column, normalise_title, unify_label_spellings
 from gossip.data.sources.numerals import PARSED_SHARE_MIN
+from gossip.data.sources.other_tasks import check_guessed_label, check_listed_recordings, missing_label_error
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.schema import NO_GROUP, Field, ReadOptions, Role, Schema
 from gossip.data.sources.source import DataDiagnostics
@@ -148,6 +149,7 @@ class _Guesser:
         """Choose the label and the group. Raises DataError."""
         label = self._guess_label()
         self.fields[label] = Field(role="label")
+        check_listed_recordings(self.columns, self.fields, self._name, self._diagnostics)
         if group := self._guess_group(label):
             self.fields[group] = Field(role="group")
         for title in [title for title, field in self.fields.items() if field.role == "split"][1:]:
@@ -226,6 +228,7 @@ class _Guesser:
         candidates = text_candidates or integer_candidates
         if len(candidates) == 1:
             if header := self._headers.get(candidates[0]):
+                check_guessed_label(candidates[0], self.columns, self.fields, self._name)
                 self._diagnostics.add(
                     "taken for the label, though its name does not say so (--label chooses another)", header
                 )
@@ -240,9 +243,7 @@ class _Guesser:
                 "taken for the label, since it is the last column (--label chooses another)", titles[-1]
             )
             return titles[-1]
-        raise DataError(
-            f"{self._name}: which column is the label? Say it with --label NAME; it has {', '.join(titles[:20])}"
-        )
+        raise missing_label_error(self.columns, self.fields, self._name)
 
     def _has_few_categories(self, title: str) -> bool:
         column = self.columns[title]
