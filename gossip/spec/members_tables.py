@@ -29,6 +29,7 @@ from gossip.data.sources.features import (
     source_title,
 )
 from gossip.data.sources.losses import ambiguous_dates_heading, report_categories, report_numbers
+from gossip.data.sources.mixed_units import with_fitting_unit
 from gossip.data.sources.new_rows import blank_missing_codes, number_fields
 from gossip.data.sources.numerals import parse_numbers
 from gossip.data.sources.scaling import Column, constant_from_range, scale_rows
@@ -196,6 +197,8 @@ def _merge_fields(
             marks=local_field.marks or swarm_format.marks,
             missing=(*codes, *swarm_format.missing),
         )
+        if local_field.unit and not (swarm_format.unit or row_by_row or codes):
+            fields[title] = with_fitting_unit(TableColumn(cells[title]), fields[title], low, high)
     return fields
 
 

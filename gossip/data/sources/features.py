@@ -29,6 +29,7 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.column import TableColumn, are_missing_codes, normalise_category
 from gossip.data.sources.dates import EPOCH, Dates, parse_dates
+from gossip.data.sources.mixed_units import units_of
 from gossip.data.sources.scaling import CONSTANT_HALF_WIDTH, Column, constant_from_range, percentiles
 from gossip.data.sources.schema import DateOrder, Field
 from gossip.data.sources.table import DATE_FEATURE_NAME, find_title
@@ -193,6 +194,8 @@ def compute_named_features(
         problem = (
             f"holds words or another unit; expected numbers in {unit}" if unit else "holds words; expected numbers"
         )
+        if not unit and np.isnan(values).all() and (units := units_of(column(title))):
+            problem = f"holds numbers in {' and '.join(units)}; expected numbers without a unit"
         refuse_if_unreadable(title, np.isnan(values), problem)
         return values
 

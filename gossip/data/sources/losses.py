@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from gossip.data.sources.column import TableColumn, are_missing_codes, as_text, normalise_category, select_rows
 from gossip.data.sources.dates import Dates, cells_with_doubtful_century, parse_dates
 from gossip.data.sources.features import Feature
+from gossip.data.sources.mixed_units import bare_cells_in_other_unit
 from gossip.data.sources.numerals import MISSING, SYMBOLS, number_in_other_unit, parse_numbers, unreadable_cells
 from gossip.data.sources.scaling import percentiles
 from gossip.data.sources.schema import Field
@@ -41,6 +42,9 @@ def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: D
     diagnostics.add_encoding_warning(
         f"cells of {title} that are not numbers{in_unit}, treated as missing", unreadable, rows
     )
+    if field.unit:
+        heading = f"cells of {title} without a unit, read as {field.unit} but far from the others (add their unit)"
+        diagnostics.add_encoding_warning(heading, bare_cells_in_other_unit(column, field), rows)
     if field.unit and field.missing:
         _report_codes_in_other_units(title, column, field, diagnostics)
     if field.marks:

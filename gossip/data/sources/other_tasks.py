@@ -127,9 +127,8 @@ def check_labels(
     rename = 'name the column "class", or ' if title and CLASS_WORDS.isdisjoint(title_words(title)) else ""
     other_column = "Another column becomes the label with --label NAME. " if title else ""
     are_called_classes = are_called_classes or not CLASS_WORDS.isdisjoint(title_words(title))
-    column = TableColumn(labels)
-    field = infer_field(column)
-    if field.type == "number" and _is_quantity(column, field, title, features, are_called_classes):
+    has_many_values = len(counts) >= QUANTITY_VALUES_MIN or 2 * len(counts) > len(labels)
+    if has_many_values and _is_quantity(TableColumn(labels), title, features, are_called_classes):
         task = REGRESSION
         if_mistaken = f"If these numbers are classes, {rename}put a letter before each"
     elif tagged := _tag_list(counts):
@@ -159,8 +158,11 @@ def check_class_count(labels: Sequence[str], title: str, table: str) -> None:
 
 
 def _is_quantity(
-    column: TableColumn, field: Field, title: str, features: NDArray[np.floating] | None, are_called_classes: bool
+    column: TableColumn, title: str, features: NDArray[np.floating] | None, are_called_classes: bool
 ) -> bool:
+    field = infer_field(column)
+    if field.type != "number":
+        return False
     values = column.numbers(field)
     numbers = np.unique(values[np.isfinite(values)])
     if field.unit or (numbers % 1).any():

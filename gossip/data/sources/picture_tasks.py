@@ -7,7 +7,7 @@ classes, or if the supposed classes are the folders of inputs and targets.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from difflib import get_close_matches
 from typing import NamedTuple
 
@@ -86,10 +86,12 @@ def check_class_folders(tree: Tree, items: Sequence[Item], path: str) -> None:
     """Raise DataError if the folders that were taken for classes hold inputs and their targets."""
     classes = sorted({item.label for item in items})
     names = [item.name for item in items]
-    roles = [_role_name(name) for name in classes]
+    shared_words = set.intersection(*(set(title_words(name)) for name in classes))  # as in cells_input, cells_labels
+    roles = [_role_name(name, shared_words) for name in classes]
+    other_roles = [role for role in roles if not (_is_input(role) or _target_task(role))]
     evidence = None
-    if all(_is_input(role) or _target_task(role) for role in roles) and any(map(_is_input, roles)):
-        evidence = _paired_pictures(names)
+    if any(map(_is_input, roles)) and (not other_roles or ("images" in roles and len(other_roles) <= 2)):
+        evidence = _paired_pictures(names, shared_words)
     if not evidence and len(classes) == 2 and all(_is_input(r) or DEGRADED_OR_RESTORED.fullmatch(r) for r in roles):
         evidence = _same_scenes(tree, items, classes)
     if not evidence and len(classes) == 2:
@@ -116,8 +118,8 @@ def check_boxes(tree: Tree, path: str, diagnostics: DataDiagnostics, *, is_table
     diagnostics.add(f"boxes are not used, since whole pictures are classified; for object detection, {OWN_LOOP}", text)
 
 
-def _role_name(name: str) -> str:
-    return "".join(word for word in title_words(name) if word not in HELD_OUT_BY_SPLIT and word != "dir")
+def _role_name(name: str, ignored_words: Collection[str] = ()) -> str:
+    return "".join(word for word in title_words(name) if word not in ("dir", *HELD_OUT_BY_SPLIT, *ignored_words))
 
 
 def _is_input(role: str) -> bool:
@@ -134,13 +136,11 @@ def _sample_key(name: str) -> str:
     return " ".join(re.findall(r"\d+", stem)) or stem.removesuffix("_mask")
 
 
-def _paired_pictures(pictures: Sequence[str]) -> Evidence | None:
+def _paired_pictures(pictures: Sequence[str], ignored_words: Collection[str] = ()) -> Evidence | None:
     """Find pictures whose folder or name marks them as targets, and of which most have an input of the same name."""
     folders = {name.rpartition("/")[0] for name in pictures}
-    task_by_folder = {
-        folder: next(filter(None, (_target_task(_role_name(part)) for part in folder.split("/"))), None)
-        for folder in folders
-    }
+    roles = {folder: [_role_name(part, ignored_words) for part in folder.split("/")] for folder in folders}
+    task_by_folder = {folder: next(filter(None, map(_target_task, roles[folder])), None) for folder in folders}
     tasks = {
         name: task_by_folder[name.rpartition("/")[0]] or (SEGMENTATION if MASK_FILE.fullmatch(name) else None)
         for name in pictures
@@ -148,9 +148,7 @@ def _paired_pictures(pictures: Sequence[str]) -> Evidence | None:
     targets = {name: task for name, task in tasks.items() if task}
     # A folder such as no_mask beside mask is a class, and holds no inputs.
     input_folders = {name.rpartition("/")[0] for name in targets} | {
-        folder
-        for folder in folders
-        if not _role_name(folder.rpartition("/")[2]) or any(_is_input(_role_name(part)) for part in folder.split("/"))
+        folder for folder in folders if not roles[folder][-1] or any(map(_is_input, roles[folder]))
     }
     inputs: dict[str, list[str]] = {}
     for name in pictures if targets else ():

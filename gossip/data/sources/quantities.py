@@ -45,11 +45,11 @@ def judge_numbers(values: NDArray[np.float64], features: NDArray[np.floating] | 
     half = len(numbers) // 2
     begins_like_indices = -1 <= numbers[0] <= len(numbers) / 20 or (numbers[0] > 0 and numbers[0] % 100 <= 1)
     are_indices = begins_like_indices and numbers[half] - numbers[0] <= 2 * half
-    if counts.min() >= max(CLASS_ROWS_MIN, counts.max() / 1.2) or (are_indices and np.ptp(counts) <= 1):
-        return "classes"  # only a collector makes all numbers equally frequent
+    if are_indices and np.ptp(counts) <= 1:
+        return "classes"  # a balanced data set
     if features is not None and (verdict := _judge_by_features(values, features)) != "unclear":
         return verdict
-    if _are_scattered_codes(numbers, counts):
+    if counts.min() >= max(CLASS_ROWS_MIN, counts.max() / 1.2) or _are_scattered_codes(numbers, counts):
         return "classes"
     if _is_bell_shaped(counts):
         return "quantity"
@@ -106,7 +106,8 @@ def _are_scattered_codes(numbers: NDArray[np.float64], counts: NDArray[np.intp])
         return False
     step = np.diff(numbers).min()
     has_neighbours = np.isin(frequent - step, numbers) & np.isin(frequent + step, numbers)
-    return bool(has_neighbours.mean() < 0.75 and np.mean(frequent % 5 == 0) < 0.75)
+    round_share = np.average(frequent % 5 == 0, weights=counts[is_frequent])
+    return bool(has_neighbours.mean() < 0.75 and round_share < 0.75)
 
 
 def _is_bell_shaped(counts: NDArray[np.intp]) -> bool:

@@ -27,6 +27,7 @@ from gossip.data.sources.groups import (
     needs_group_warning,
 )
 from gossip.data.sources.labels import SPLIT_TITLES, label_column, normalise_title, unify_label_spellings
+from gossip.data.sources.mixed_units import units_of
 from gossip.data.sources.numerals import PARSED_SHARE_MIN
 from gossip.data.sources.other_tasks import check_guessed_label, check_listed_recordings, missing_label_error
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
@@ -187,6 +188,8 @@ class _Guesser:
         if field.type == "category" and 2 * len(column.counts) > len(column.cells):
             if is_free_text(column):
                 return "that hold free text"
+            if len(units := units_of(column)) > 1:
+                return f"that mix units which gossip cannot convert ({', '.join(units)})"
             # Count distinct hashes, which takes less memory than a set of strings.
             hashes = np.fromiter(map(hash, map(normalise_category, column.counts)), np.int64)
             if 2 * len(np.unique(hashes)) > len(column.cells):
