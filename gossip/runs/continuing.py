@@ -15,6 +15,7 @@ from msgspec import UNSET
 
 from gossip.data.class_names import same_class
 from gossip.data.recipes import Recipe
+from gossip.data.sources.absent_columns import ABSENT_WARNING
 from gossip.errors import DataError, SpecError
 from gossip.runs.trained_model import TrainedModel
 from gossip.spec import from_canonical
@@ -24,6 +25,12 @@ from gossip.util.text import join_first_names
 
 NAMES_SHOWN = 5
 UNKNOWN_SAMPLES = 2_000  # assumed of a model whose file does not say how many it has learnt from
+REWORDINGS = (
+    (ABSENT_WARNING, "columns of the model that this table lacks, treated as missing in all its rows"),
+    ("Check the file and the ticket", "Check the file"),
+    ("the swarm's first table", "the model's first table"),
+    ("the swarm", "the model"),
+)
 
 
 class Continuation(NamedTuple):
@@ -64,7 +71,11 @@ def prepare_continuation(model: TrainedModel, own: Own) -> Continuation:
         )
     form = _form(model, (*model.classes, *new) if keeps_classes else new, source.label)
     answers = {label: name if keeps_classes and name else label for label, name in known.items()}
-    data = in_form(replace(own, answers=answers), form)
+    try:
+        data = in_form(replace(own, answers=answers), form)
+    except DataError as error:
+        raise DataError(_about_the_model(str(error))) from error
+    data = replace(data, warning_lines=tuple(map(_about_the_model, data.warning_lines)))
     if not keeps_classes:
         note = f"the model knows none of these classes, only {_names(model.classes)}, so its last layer begins afresh"
         return Continuation(data, [note], keeps_classes=False)
@@ -108,6 +119,13 @@ def _form(model: TrainedModel, classes: Sequence[str], label: str) -> Recipe:
         backbone=found.backbone or UNSET,
         backbone_sha256=found.backbone_sha256 or UNSET,
     )
+
+
+def _about_the_model(message: str) -> str:
+    """Reword a message that was written for a member who joins a swarm."""
+    for of_swarm, of_model in REWORDINGS:
+        message = message.replace(of_swarm, of_model)
+    return message
 
 
 def _names(names: Sequence[str]) -> str:

@@ -89,6 +89,12 @@ def test_few_new_rows_erase_nothing_and_a_new_class_is_added(capsys: Any) -> Non
     assert third.classes == ("ill", "well", "fever") and "added to the model: fever" in capsys.readouterr().out
     assert accuracy(third, patients("next.csv", 3_000, 3, with_fever=True)) > accuracy(old, labels) - 0.02
 
+    Path("wide.csv").write_text(
+        Path("new.csv").read_text().replace("\n", ",7\n").replace("outcome,7", "outcome,bmi") + ",8"
+    )
+    suggest_experiment(Path("wide.csv"), 1, "", "old", {})
+    assert "columns that the model does not use, left out: 1 (bmi)" in capsys.readouterr().out
+
     Path("one.csv").write_text(Path("new.csv").read_text().replace("ill", "flu").replace("well", "flu"))
     with pytest.raises(DataError, match="only the class flu, which the model does not know"):
         train("one.csv", "old")
