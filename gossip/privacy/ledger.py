@@ -13,8 +13,11 @@ import contextlib
 import hashlib
 import math
 import os
+import zlib
+from array import array
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import combinations, product
 from pathlib import Path
 from typing import Literal
@@ -47,6 +50,11 @@ CHANCE_MATCHES = 4
 # The tolerance is capped at this fraction of the rows. Otherwise a table with many repeats, such as a yes/no survey,
 # would tolerate any overlap.
 CHANCE_MATCH_SHARE_MAX = 0.1
+# A column's pattern says which of its rows are equal. It identifies a table if it takes this many bytes when
+# compressed, as that of 100 random answers does. Sorted and periodic columns, which unrelated tables share, take fewer.
+PATTERN_BYTES_MIN = 64
+PATTERN_RUN_SHARE_MAX = 0.9  # a column is sorted or nearly constant if more of its cells repeat the cell above
+RENAMING_TRIALS = 200_000  # pairs of a row and an earlier class name that are tried to recognise renamed classes
 
 
 class Fingerprint(msgspec.Struct, frozen=True):
@@ -62,6 +70,8 @@ class Fingerprint(msgspec.Struct, frozen=True):
     rows: dict[bytes, int] = {}  # how often each row occurs, hashed with its column names
     titles: frozenset[bytes] = frozenset()  # hashes of the column names
     groups: frozenset[bytes] = frozenset()  # hashes of the identifiers of patients or objects
+    # The following field is absent from the records of version 0.6.0.
+    patterns: frozenset[bytes] = frozenset()  # hashes of the columns' patterns, which no renaming changes
 
     def count_equal_samples(self, other: Fingerprint) -> int:
         """Count the samples that both data sets have, with repeats."""
@@ -70,6 +80,8 @@ class Fingerprint(msgspec.Struct, frozen=True):
     def overlaps(self, other: Fingerprint) -> bool:
         """Return whether both data sets may describe the same individuals. If in doubt, return True."""
         if self.marks & other.marks:
+            return True
+        if len(self.patterns & other.patterns) > 1 and _mostly_shared(self.patterns, other.patterns):
             return True
         pairs = [(self.samples, other.samples), *product(self.keys, other.keys)]
         if any(_mostly_shared(hashes, other_hashes) for hashes, other_hashes in pairs):
@@ -115,6 +127,7 @@ def compute_fingerprint(source: Source, path: str) -> Fingerprint:
     identifying_hashes = {_hash(path)} if path else set()
     named_rows: list[bytes] = []
     titles: list[str] = []
+    patterns: set[bytes] = set()
     if source.cells is None:
         layout = [source.photos.backbone_sha256 if source.photos else ""]
         content_hashes = samples = [_hash_photo(source, number) for number in range(len(source.items))]
@@ -139,6 +152,7 @@ def compute_fingerprint(source: Source, path: str) -> Fingerprint:
         )
         keys = [frozenset(_hash(sorted(values)) for values in pair) for pair in pairs]
         keys = [key for key in keys if len(key) >= KEY_DISTINCT_SHARE_MIN * len(labels)]
+        patterns = {*map(_hash_pattern, (*cells.values(), labels))} - {b""}
         chance_matches = CHANCE_MATCHES * (1 + sum(count > 1 for count in Counter(samples).values()))
     labelled_hashes = sorted(
         (digest, item.label, bool(item.is_held_out)) for digest, item in zip(content_hashes, source.items, strict=True)
@@ -152,7 +166,47 @@ def compute_fingerprint(source: Source, path: str) -> Fingerprint:
         dict(Counter(named_rows)),
         frozenset(map(_hash, titles)),
         frozenset(map(_hash, _identifiers(source))),
+        frozenset(patterns),
     )
+
+
+def _hash_pattern(cells: Sequence[str]) -> bytes:
+    """Hash each cell's distance from the previous equal cell. Return b"" if other tables may share that pattern."""
+    last_rows: dict[str, int] = {}
+    distances = array("I")
+    for row, cell in enumerate(cells):
+        distances.append(row - last_rows.get(cell, row))
+        last_rows[cell] = row
+    if 2 * len(last_rows) > len(cells) or distances.count(1) > PATTERN_RUN_SHARE_MAX * len(cells):
+        return b""
+    return _hash(distances.tolist()) if len(zlib.compress(distances.tobytes(), 9)) >= PATTERN_BYTES_MIN else b""
+
+
+def find_renamed(source: Source, releases: Sequence[Release]) -> list[Release]:
+    """Return the releases that overlap a table once its classes have the names that they had then.
+
+    A row's hash includes its class. So each class is given the earlier name under which most of its rows are known.
+    """
+    if source.cells is None or not releases:
+        return []
+    columns = [_normalise_cells(texts) for texts in source.cells().values()]
+    found = []
+    for release in releases:
+        names = sorted({*release.labels, *release.same_as.values()} - {""})
+        if not names:
+            continue
+        hits: dict[str, Counter[str]] = {label: Counter() for label in source.classes}
+        spellings = dict(zip(names, _normalise_cells(names), strict=True))
+        for row in source.evenly_spaced_indices(1 + RENAMING_TRIALS // len(names)):
+            cells = [column[row] for column in columns]
+            known = [name for name in names if _hash(sorted([*cells, spellings[name]])) in release.data.samples]
+            hits[source.items[row].label].update(known)
+        earlier_names = {label: max(counts, key=counts.__getitem__, default=label) for label, counts in hits.items()}
+        if any(label != name for label, name in earlier_names.items()):
+            items = [item._replace(label=earlier_names[item.label]) for item in source.items]
+            if compute_fingerprint(replace(source, items=items), "").overlaps(release.data):
+                found.append(release)
+    return found
 
 
 def _identifiers(source: Source) -> set[str]:

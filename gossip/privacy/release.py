@@ -109,13 +109,18 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
     fingerprint = ledger.compute_fingerprint(request.source, request.path)
     with ledger.locked():
         earlier_releases: list[Release] = []
-        coincidental_matches = 0
+        other_releases: list[Release] = []
         for release in ledger.releases():
             has_same_groups = (request.group or release.group) and fingerprint.groups & release.data.groups
-            if has_same_groups or fingerprint.overlaps(release.data):
-                earlier_releases.append(release)
-            else:
-                coincidental_matches += fingerprint.count_equal_samples(release.data)
+            is_earlier = has_same_groups or fingerprint.overlaps(release.data)
+            (earlier_releases if is_earlier else other_releases).append(release)
+        renamed_releases = ledger.find_renamed(request.source, other_releases)
+        earlier_releases += renamed_releases
+        coincidental_matches = sum(
+            fingerprint.count_equal_samples(release.data)
+            for release in other_releases
+            if release not in renamed_releases
+        )
         reusable_release = next(
             (release for release in earlier_releases if _is_reusable(release, request, fingerprint)), None
         )
