@@ -154,7 +154,7 @@ def node(
     wants_inbound_links = other_options["open_port"] or other_options["meet"] not in ((), ("none",))
     if wants_inbound_links and (listen or "").strip().lower() == "none":
         raise click.UsageError("--meet and --open-port need a node that listens; leave out --listen none")
-    data_path = spec if spec and experiments.is_data(spec) else None
+    data_path = spec if spec and experiments.is_data(spec, has_schema=bool(schema)) else None
     if (classes or time) and (ticket or not data_path):
         raise click.UsageError("--classes and --time go with DATA that begins a swarm: gossip node DATA --classes a,b")
     if data_path and not ticket and not fresh:
@@ -291,7 +291,7 @@ def train(
     from gossip.spec.private_data import budget_from_options, privacy_unsupported_error
 
     budget = budget_from_options(epsilon, delta, total_epsilon)
-    is_data = experiments.is_data(spec)
+    is_data = experiments.is_data(spec, has_schema=bool(schema))
     if budget and (init or not is_data):
         raise privacy_unsupported_error("a model from --init" if is_data else SHARED_DATA_DESCRIPTION)
     if is_data:

@@ -19,12 +19,16 @@ if TYPE_CHECKING:
     from gossip.spec import Experiment
 
 
-def is_data(spec: Path) -> bool:
-    """Return whether the argument is a path to the user's data rather than an experiment."""
+def is_data(spec: Path, *, has_schema: bool = False) -> bool:
+    """Return whether the argument is a path to the user's data rather than an experiment.
+
+    With a schema, a file's name decides, so that an odd row cannot make a table look like an experiment.
+    """
     from gossip.data.sources.opening import is_own_data
     from gossip.spec import is_known
 
-    return not is_known(spec) and is_own_data(spec)
+    is_described = has_schema and spec.suffix != ".toml" and spec.expanduser().is_file()
+    return not is_known(spec) and (is_described or is_own_data(spec))
 
 
 def read(spec: Path, backbone: str = "", changes: Mapping[str, Any] = {}) -> Experiment:

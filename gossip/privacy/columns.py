@@ -34,6 +34,7 @@ MAGNITUDE_SHARE = 0.6  # share of a column's budget spent on the magnitude histo
 # The number of histograms that follow the magnitude histogram. Each one narrows the range.
 NARROWING_ROUNDS = 2
 NARROWING_BINS = 8  # bins in each of those histograms
+FILLED_DEVIATIONS = 4.5  # noise alone almost never lifts an empty bin above this many standard deviations
 FILLED_SHARE = 0.01  # a bin belongs to the range only if it holds more than this share of the rows
 COVERAGE_MIN = 0.85  # a narrower range must still cover this share of the rows
 UNKNOWN_RANGE = 0.0, 1.0  # used if the noise hides all values
@@ -59,12 +60,21 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
             features += _numeric_features(title, column.numbers(field), column_mechanism)
         elif field.type == "date":
             days, month, weekday, hour = date_feature_names(title, field.order)
-            day_features = _numeric_features(days, column.dates(field).days, column_mechanism)
+            dates = column.dates(field)
+            day_features = _numeric_features(days, dates.days, column_mechanism)
             if day_features and day_features[0][1:] != UNKNOWN_RANGE:  # [1:] is the feature's (low, high)
                 features += [day_features[0], (month, 1.0, 12.0), (weekday, 1.0, 7.0), (hour, 0.0, 24.0)]
+            elif not day_features and _has_values(dates.hours, column_mechanism):  # times of the day without a date
+                features.append((hour, 0.0, 24.0))
         else:
             features += _categorical_features(title, column.words(field), column_mechanism, delta / len(cells))
     return tuple(feature for feature in features if len(feature[0]) <= COLUMN_CHARS_MAX)
+
+
+def _has_values(values: Floats, mechanism: Mechanism) -> bool:
+    """Return whether clearly many values are not NaN. Spends the rest of the mechanism's budget."""
+    rest = mechanism.split_off(mechanism.remaining_share)
+    return bool(rest.noised(np.isfinite(values).sum(keepdims=True))[0] > FILLED_DEVIATIONS * rest.deviation())
 
 
 def _categorical_features(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
@@ -87,8 +97,7 @@ def _numeric_features(title: str, values: Floats, mechanism: Mechanism) -> list[
     counts = mechanism.noised(np.bincount(bins, minlength=len(MAGNITUDE_EDGES)), 1.0, MAGNITUDE_SHARE)
     deviation = mechanism.deviation(1.0, MAGNITUDE_SHARE)
     zero_bin = len(POWERS_OF_FOUR) - 1
-    # Noise alone almost never lifts an empty bin above 4.5 standard deviations.
-    is_filled = counts > 4.5 * deviation
+    is_filled = counts > FILLED_DEVIATIONS * deviation
     row_count = counts[is_filled].sum()
     has_missing = is_filled[-1] and counts[-1] > MISSING_SHARE * row_count
     missing_indicator = [(f"{title} is missing", 0.0, 1.0)] if has_missing else []

@@ -277,7 +277,8 @@ def prepare_founder_data(local_data: Own, classes: Sequence[str] = ()) -> Prepar
             f"--classes {all_classes[0]},OTHER"
         )
     if local_data.budget and not schema:
-        check_public_names(source, classes, local_data.name)
+        options = local_data.read_options
+        check_public_names(source, classes, local_data.name, options.group if options.has_explicit_group else "")
         local_data.say(
             f"{PUBLIC_GUESS_NOTICE} the classes {', '.join(all_classes)}"
             + (f" in the column {source.label}" if source.label else "")
@@ -308,7 +309,7 @@ def _choose_features(local_data: Own, source: Source) -> tuple[Source, bytes]:
     if choice.backbone:
         return with_backbone(source, choice.backbone), b""
     if source.columns and not local_data.budget:
-        source = without_rare_categories(source)
+        source = without_rare_categories(source, counts_groups=local_data.read_options.has_explicit_group)
         return source, msgspec.json.encode(source.columns)
     return source, b""
 

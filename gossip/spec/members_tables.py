@@ -55,12 +55,12 @@ COLUMNS_BYTES_MAX = 40_000  # limits the features added for constant columns, so
 LEARNABLE_SPREAD_MIN = 0.1
 
 
-def without_rare_categories(source: Source) -> Source:
+def without_rare_categories(source: Source, *, counts_groups: bool = False) -> Source:
     """Return the table without the categories and columns that could reveal single rows to other members.
 
     A category is kept only if several rows share it, and a column only if such categories fill most of it. This drops
     free-text comments and addresses. Constant columns get features for the values that other members may have. Ranges
-    are rounded.
+    are rounded. With `counts_groups`, a category needs several groups instead of rows.
 
     Raises:
         DataError: If no column is left.
@@ -74,6 +74,11 @@ def without_rare_categories(source: Source) -> Source:
     counts = dict(zip(names, np.count_nonzero(table == 1, axis=0).tolist(), strict=True))
     categories = [name for name in names if is_category_feature(name, names)]
     rare_categories = {name for name in categories if counts[name] < PUBLIC_NAME_ROWS_MIN}
+    if counts_groups:
+        groups = np.unique([item.group or item.name for item in source.items], return_inverse=True)[1]
+        rare_categories |= {
+            name for name in categories if len(set(groups[table[:, names.index(name)] == 1])) < PUBLIC_NAME_ROWS_MIN
+        }
     coverage_by_title = defaultdict[str, float](float)
     for name in categories:
         coverage_by_title[source_title(name, names)] += 0 if name in rare_categories else counts[name] / len(table)

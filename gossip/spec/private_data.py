@@ -53,6 +53,7 @@ class Guarantee:
     group: str = ""
     has_schema: bool = False
     allowed_epsilon: float | None = None  # the user's limit on the epsilon of all releases (--total-epsilon)
+    stated: Privacy | None = None  # the guarantee that the options ask for; absent from the files of version 0.6.0
 
     @property
     def prepared(self) -> Prepared:
@@ -73,12 +74,12 @@ class Guarantee:
         return {"epsilon": self.epsilon, "delta": self.delta, **group}
 
     def for_model(self) -> Privacy:
-        """Return the guarantee to record in a model file, with the user's limit on epsilon if there is one.
+        """Return the guarantee to record in a model file, which follows from the options alone.
 
-        The epsilon actually spent depends on whether any sample was part of an earlier release, so publishing it would
-        leak that fact.
+        The combined epsilon, delta and group depend on whether any sample was part of an earlier release, so publishing
+        them would leak that fact.
         """
-        return Privacy(self.allowed_epsilon or self.epsilon, self.delta, self.group)
+        return self.stated or Privacy(self.allowed_epsilon or self.epsilon, self.delta, self.group)
 
     def lines(self) -> list[str]:
         """Describe the guarantee to the user."""
@@ -137,9 +138,15 @@ def privacy_unsupported_error(subject: str) -> SpecError:
     )
 
 
-def check_public_names(source: Source, declared_classes: Sequence[str], name: str) -> None:
-    """Raise DataError if the first member's column or class names, which become public, could reveal a sample."""
+def check_public_names(source: Source, declared_classes: Sequence[str], name: str, group: str = "") -> None:
+    """Raise DataError if the first member's column or class names, which become public, could reveal a sample.
+
+    With `group`, the column of the groups that are protected, each class must occur in enough groups.
+    """
     labels = Counter(item.label for item in source.items)
+    if group:
+        group_counts = Counter(label for label, _ in {(item.label, item.group) for item in source.items if item.group})
+        labels = Counter({label: group_counts[label] for label in labels})
     columns = {**source.cells(), source.label: [*labels]} if source.cells else {}
     suspect_titles = [
         title for title, cells in columns.items() if not is_number(title) and (title in cells or parse_dates([title]))
@@ -157,8 +164,9 @@ def check_public_names(source: Source, declared_classes: Sequence[str], name: st
         if count < PUBLIC_NAME_ROWS_MIN and not same_class(label, declared_classes)
     ]
     if rare_classes:
+        units = f"values of {group}" if group else "samples"
         raise DataError(
-            f"{name}: class names are public, and these have fewer than {PUBLIC_NAME_ROWS_MIN} samples: "
+            f"{name}: class names are public, and these have fewer than {PUBLIC_NAME_ROWS_MIN} {units}: "
             f"{', '.join(rare_classes[:20])}; correct or remove those samples, or declare the names with "
             "--schema or gossip node --classes"
         )
@@ -205,8 +213,10 @@ def prepare_synthetic_data(
     preparation = Preparation(_as_source(release, source, classes), name, cache_key, classes=classes)
     prepared = preparation.cached_result() or preparation.run()
     has_schema = request.options.schema is not None
+    budget = request.budget
+    stated = Privacy(budget.total or budget.epsilon, budget.delta, request.group)
     guarantee = Guarantee(
-        total_spent.epsilon, total_spent.delta, real.folder.name, total_spent.group, has_schema, request.budget.total
+        total_spent.epsilon, total_spent.delta, real.folder.name, total_spent.group, has_schema, budget.total, stated
     )
     write_file(prepared.folder / GUARANTEE_FILE, msgspec.json.encode(guarantee), durable=True)
     return prepared

@@ -4,6 +4,9 @@ Each seed makes two releases, without and with an extra sample or group (all row
 release, every noised query returns the answer recorded in the first. The outputs must then be identical, and each
 query's exact value may differ by at most its declared sensitivity.
 
+Every format and container is also opened without and with the extra sample, which is much faster than a release. All
+other samples must be read alike.
+
 `Own` describes one member's local data. `begin_with` starts a swarm from the first member's data, and `in_form`
 converts a joining member's data to that swarm's input format.
 """
@@ -20,13 +23,17 @@ from typing import Any
 import numpy as np
 import pytest
 
+from gossip.data.sources.from_frame import from_frame
+from gossip.data.sources.opening import open_source
 from gossip.data.sources.schema import ReadOptions
+from gossip.data.sources.source import Source
 from gossip.privacy import synthesis
 from gossip.privacy.gaussian import Budget, Mechanism
 from gossip.spec.members_data import Own, begin_with, in_form
 from gossip.spec.private_data import read_guarantee
 from tests.backbones.tiny_backbone import write_photos
 from tests.data.csv_tables import schema_options
+from tests.privacy import formats
 
 TABLE_SCHEMA = """classes = ["ill", "well", "rabies"]
 [columns]
@@ -167,6 +174,70 @@ def test_extra_row_or_group_changes_only_noised_statistics(seed: int, monkeypatc
     Path("with.csv").write_bytes(b"\n".join(lines))
     read_options = replace(read_options, group="patient" if has_groups else "")
     QueryReplayer(monkeypatch).check(Path("without.csv"), Path("with.csv"), read_options, joins=seed % 2 == 1)
+
+
+def samples_as_read(source: Source) -> Counter[Any]:
+    """Return all that a release uses of each sample."""
+    cells = source.cells() if source.cells else {}
+    features = [cells[title] for title, field in source.fields.items() if field.role == "feature"]
+    return Counter(
+        (*item[1:], *([column[index] for column in features] or [source.reader.content(index)]))
+        for index, item in enumerate(source.items)
+    )
+
+
+@pytest.mark.parametrize("layout", formats.TABLE_LAYOUTS)
+@pytest.mark.parametrize("seed", seeds(1, 4, 60))
+def test_extra_group_changes_no_other_row_in_any_format(layout: str, seed: int) -> None:
+    paths, schema = formats.write_neighbouring_tables(
+        layout, random.Random(seed), rows=12, extra_rows=1 + seed % 2 * 14
+    )
+    options = replace(schema_options(schema), group="patient", is_private=True)
+    without, with_extra = (samples_as_read(open_source(path, options=options)) for path in paths)
+    assert without.total() == 12
+    assert all(all(features) for _, _, _, *features in without), "every column must be read"
+    assert without == Counter({row: count for row, count in with_extra.items() if row[2] != formats.EXTRA_PATIENT})
+
+
+@pytest.mark.parametrize("kind", ["DataFrame", "dicts", "dict of columns"])
+@pytest.mark.parametrize("seed", seeds(1, 4, 60))
+def test_extra_group_changes_no_other_row_in_memory(kind: str, seed: int) -> None:
+    rng = random.Random(seed)
+    records = [formats.ordinary_record(rng, patient) for patient in range(12)]
+    extra = [formats.unusual_record(rng) for _ in range(1 + seed % 2 * 14)]
+    convert = {
+        "DataFrame": lambda rows: pytest.importorskip("pandas").DataFrame(rows, columns=[*records[0]]),
+        "dicts": list,
+        "dict of columns": lambda rows: {key: [row.get(key) for row in rows] for key in records[0]},
+    }[kind]
+    options = replace(schema_options(formats.SCHEMA), group="patient", is_private=True)
+    without, with_extra = (
+        samples_as_read(from_frame(convert(rows), None, options)[0]) for rows in (records, extra + records)
+    )
+    assert without.total() == 12
+    assert without == Counter({row: count for row, count in with_extra.items() if row[2] != formats.EXTRA_PATIENT})
+
+
+@pytest.mark.parametrize("layout", formats.PHOTO_LAYOUTS)
+@pytest.mark.parametrize("seed", seeds(2, 6, 60))
+def test_extra_photo_changes_no_other_photo_in_any_container(layout: str, seed: int) -> None:
+    paths, schema = formats.write_neighbouring_photos(layout, random.Random(seed))
+    options = replace(schema_options(schema), is_private=True)
+    without, with_extra = (samples_as_read(open_source(path, options=options)) for path in paths)
+    assert without.total() == 8
+    assert l1_distance(without, with_extra) <= 1
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        pytest.param(layout, marks=pytest.mark.slow if layout in ("jsonl", "xlsx", "parquet") else pytest.mark.soak)
+        for layout in formats.TABLE_LAYOUTS
+    ],
+)
+def test_extra_row_changes_only_noised_statistics_in_any_format(layout: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    paths, schema = formats.write_neighbouring_tables(layout, random.Random(layout), rows=200, extra_rows=1)
+    QueryReplayer(monkeypatch).check(*paths, schema_options(schema), joins=False)
 
 
 @pytest.mark.parametrize("seed", seeds(2, 16, 40))

@@ -6,6 +6,7 @@ A `Field` holds the settings for one column, such as its decimal mark, unit and 
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Sequence
 from functools import cached_property
@@ -27,6 +28,8 @@ from gossip.util.column_format import DecimalMark
 
 # Integers from this size on are kept as text, because rounding to float64 could make different IDs equal.
 LONG_INTEGER = 1e15
+# A list of one word is the same category as that word.
+SINGLE_WORD_LIST = re.compile(r"\['([^']*)'\]")
 
 Cells = Sequence[str] | NDArray[np.float64]  # a column as text, or already parsed with NaN for missing numbers
 
@@ -36,14 +39,22 @@ def as_text(cells: Cells) -> Sequence[str]:
     if not isinstance(cells, np.ndarray):
         return cells
     numbers, indices = np.unique(cells, return_inverse=True)
-    texts = np.array([_format(number) for number in numbers.tolist()], object)
+    texts = np.array([format_number(number) for number in numbers.tolist()], object)
     return list(texts[indices])
 
 
-def _format(number: float) -> str:
+def format_number(number: float) -> str:
+    """Return a number as a cell: 3 for 3.0, and "" for NaN."""
     if math.isnan(number):
         return ""
     return f"{number:.0f}" if LONG_INTEGER <= abs(number) < 2**53 else f"{number:.15g}"
+
+
+def with_decimal_mark(cells: Cells, decimal: str) -> Sequence[str]:
+    """Return the cells as text. Parsed numbers get the column's decimal mark, so that they can be parsed again."""
+    if isinstance(cells, np.ndarray) and decimal != ".":
+        return [text.replace(".", decimal) for text in as_text(cells)]
+    return as_text(cells)
 
 
 def select_rows(cells: Cells, rows: NDArray[np.intp]) -> Cells:
@@ -55,6 +66,8 @@ def select_rows(cells: Cells, rows: NDArray[np.intp]) -> Cells:
 
 def normalise_category(cell: str) -> str:
     """Return the form in which categories are compared, or "" for a missing value."""
+    if cell[:1] == "[" and (match := SINGLE_WORD_LIST.fullmatch(cell)):
+        cell = match[1]
     word = " ".join(cell.casefold().split()).rstrip(".")
     return "" if word in MISSING else word
 

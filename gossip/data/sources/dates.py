@@ -36,7 +36,7 @@ NOTATIONS = {
     "in numbers": re.compile(rf"(?P<a>\d\d?)(?P<mark>[-/.])(?P<b>\d\d?)(?P=mark)(?P<year>\d{{4}}|\d\d){TIME_SUFFIX}"),
     "day, month": re.compile(rf"{WEEKDAY}(?P<day>\d\d?)[-., ]+{MONTH}[-., ]+(?P<year>\d{{4}}|\d\d){TIME_SUFFIX}"),
     "month, day": re.compile(rf"{WEEKDAY}{MONTH}[-. ]+(?P<day>\d\d?)[-, ]+(?P<year>\d{{4}}){TIME_SUFFIX}"),
-    "time alone": re.compile(CLOCK),
+    "time alone": re.compile(rf"(0 days )?{CLOCK}"),  # stored models may read a short duration as a time
 }
 
 ORDERS: tuple[Order, Order] = ("day/month", "month/day")

@@ -10,15 +10,17 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
+from itertools import repeat
 from typing import Any
 
 import numpy as np
 
 from gossip.data.sources.column import LONG_INTEGER, Cells
 from gossip.data.sources.numbers import table_source
-from gossip.data.sources.schema import INFER, ReadOptions
+from gossip.data.sources.schema import INFER, ReadOptions, Schema
 from gossip.data.sources.source import DataDiagnostics, Source
-from gossip.data.sources.table import Table
+from gossip.data.sources.table import Table, find_title, is_listed, split_named_compounds, value_in
+from gossip.data.sources.typed_values import cell_text, plain_value
 from gossip.errors import DataError
 
 LABEL = "label"
@@ -50,11 +52,11 @@ def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> 
     Raises:
         DataError: If the labels do not match the rows, or the table cannot be used.
     """
-    headers, columns = extract_columns(frame)
+    headers, columns = extract_columns(frame, options.schema)
     label_option = ""
     rows = len(columns[0]) if columns else 0
     if labels is not None:
-        label_texts = [_text(label) for label in np.asarray(labels, object).ravel().tolist()]
+        label_texts = [cell_text(label) for label in np.asarray(labels, object).ravel().tolist()]
         if len(label_texts) != rows:
             raise DataError(f"table: {rows:,} rows and {len(label_texts):,} labels; expected as many of both")
         title = options.schema.column_with("label") if options.schema else getattr(labels, "name", None)
@@ -70,16 +72,24 @@ def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> 
     ), hasher.digest() + options.cache_key()
 
 
-def extract_columns(data: Any) -> tuple[list[str], list[Cells]]:
+def extract_columns(data: Any, schema: Schema | None = None) -> tuple[list[str], list[Cells]]:
     """Return the column names and columns of a table or single row. Both are empty if it has no names.
 
-    A key that only some rows have becomes a missing cell in the others.
+    A key that only some rows have becomes a missing cell in the others. With a `schema`, numbers get its decimal
+    marks, and its columns are looked up in each row.
 
     Raises:
         DataError: If the columns differ in length, or only some rows have names.
     """
+    decimals = {title: field.decimal for title, field in schema.columns.items()} if schema else {}
+
+    def decimal(name: object) -> str:
+        return decimals.get(find_title(str(name), decimals) or "", ".")
+
     if is_frame(data):
-        return [*map(str, data.columns)], [_cells(data.iloc[:, index]) for index in range(data.shape[1])]
+        return [*map(str, data.columns)], [
+            _cells(data.iloc[:, index], decimal(name)) for index, name in enumerate(data.columns)
+        ]
     by_name = _as_dict_by_column(data)
     may_hold_columns = isinstance(data, Mapping) or not hasattr(data, "index")  # a Series or namedtuple is one row
     if (
@@ -88,7 +98,8 @@ def extract_columns(data: Any) -> tuple[list[str], list[Cells]]:
         and all(np.iterable(column) and not np.isscalar(column) for column in by_name.values())
     ):
         columns = [
-            [*map(_text, column.values() if isinstance(column, Mapping) else column)] for column in by_name.values()
+            [*map(cell_text, column.values() if isinstance(column, Mapping) else column, repeat(decimal(name)))]
+            for name, column in by_name.items()
         ]
         if len(lengths := {*map(len, columns)}) > 1:
             raise DataError(f"table: columns of {min(lengths):,} to {max(lengths):,} cells; expected equal lengths")
@@ -101,7 +112,17 @@ def extract_columns(data: Any) -> tuple[list[str], list[Cells]]:
             f"table: row {records.index(None) + 1} has no column names, but others do; name them in all rows or none"
         )
     names = dict.fromkeys(name for row in rows for name in row)
-    return [*map(str, names)], [[_text(row.get(name)) for row in rows] for name in names]
+    cells = {str(name): [cell_text(row.get(name)) for row in rows] for name in names}
+    if schema:
+        plain_rows = [*map(plain_value, rows)]
+        available = split_named_compounds(dict.fromkeys(cells, ()), decimals)
+        listed = {
+            title: [cell_text(value_in(row, title), mark) for row in plain_rows]
+            for title, mark in decimals.items()
+            if find_title(title, available)
+        }
+        cells = listed | {title: column for title, column in cells.items() if not is_listed(title, listed)}
+    return [*cells], [*cells.values()]
 
 
 def _as_dict_by_column(data: Any) -> dict[Any, Any] | None:
@@ -119,19 +140,10 @@ def _as_dict_by_column(data: Any) -> dict[Any, Any] | None:
     return None
 
 
-def _cells(column: Any) -> Cells:
-    if getattr(column.dtype, "kind", "O") not in "iuf":
-        return [_text(cell) for cell in column.tolist()]
-    numbers = np.array(column.to_numpy(np.float64, na_value=np.nan))
-    if column.dtype.kind != "f" and (np.abs(numbers) >= LONG_INTEGER).any():
-        return [_text(cell) for cell in column.tolist()]
-    numbers[np.isinf(numbers)] = np.nan
-    return numbers
-
-
-def _text(cell: Any) -> str:
-    """Convert a cell to text. All of pandas' missing-value markers become ""."""
-    if isinstance(cell, bytes):
-        return cell.decode(errors="replace")
-    text = str(cell.tolist() if isinstance(cell, np.ndarray) else cell)
-    return "" if cell is None or text in ("nan", "NaT", "<NA>") else text
+def _cells(column: Any, decimal: str) -> Cells:
+    if getattr(column.dtype, "kind", "O") in "iuf":
+        numbers = np.array(column.to_numpy(np.float64, na_value=np.nan))
+        numbers[np.isinf(numbers)] = np.nan
+        if column.dtype.kind == "f" or not (np.abs(numbers) >= LONG_INTEGER).any():
+            return numbers
+    return [cell_text(cell, decimal) for cell in column.tolist()]

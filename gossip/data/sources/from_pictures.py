@@ -90,7 +90,9 @@ def from_pictures(tree: Tree, path: Path, label: str, options: ReadOptions, tabl
     else:
         items, labelling_report, reason = _guess_labels(tree, path, label, options, table)
         if options.is_private:
-            _refuse_unstable_labels(tree, items, lambda subset: _guess_labels(subset, path, label, options, table)[0])
+            _refuse_unstable_labels(
+                tree, items, lambda subset: _guess_labels(subset, path, label, options, table)[0], options
+            )
             options.on_guess(f"where the classes come from: {labelling_report.classes_from}")
     return _build_source(tree, items, labelling_report, path, reason, options)
 
@@ -108,14 +110,18 @@ def _label_by_schema(tree: Tree, path: Path, label: str, options: ReadOptions, t
         )
     schema = labelling_report.table_schema = apply_label_and_group_options(schema, path.name, label, options.group)
     items: list[Item] = []
-    for name in [table] if table else _label_table_candidates(tree.names, tree.pictures):
+    candidates = _label_table_candidates(tree.names, tree.pictures)
+    # A private picture called labels.jpg must not turn labels.json into its sidecar file.
+    tried = [name for name in tree.names if name.lower().endswith(SUFFIXES)] if options.is_private else candidates
+    for name in [table] if table else tried:
         try:
             rows = read_table(tree.read(name), name, labelling_report, schema, is_private=options.is_private)
             cells = columns_in_schema(rows, schema, name)
         except DataError as error:
             if table:
                 raise
-            labelling_report.add("tables that are not used", str(error))
+            if name in candidates:
+                labelling_report.add("tables that are not used", str(error))
             continue
         table_items = label_by_schema(
             cells, name, tree.pictures, schema, labelling_report, is_private=options.is_private
@@ -128,12 +134,17 @@ def _label_by_schema(tree: Tree, path: Path, label: str, options: ReadOptions, t
     return items, labelling_report, NOT_IN_TABLE
 
 
-def _refuse_unstable_labels(tree: Tree, items: list[Item], label_all: Callable[[Tree], list[Item]]) -> None:
-    """Raise UnstableGuessError if removing one picture changes how the others are labelled or split."""
+def _refuse_unstable_labels(
+    tree: Tree, items: list[Item], label_all: Callable[[Tree], list[Item]], options: ReadOptions
+) -> None:
+    """Raise UnstableGuessError if removing one picture or group changes how the others are labelled or split."""
+    groups = {item.name: f"{options.group} {item.group}" for item in items if item.group and options.has_explicit_group}
+    units = [*dict.fromkeys(groups.get(name, name) for name in tree.pictures)]
 
     def guess(indices: NDArray[np.intp]) -> dict[str, object]:
         subset = copy.copy(tree)
-        subset.pictures = [tree.pictures[index] for index in indices]
+        kept = {units[index] for index in indices}
+        subset.pictures = [name for name in tree.pictures if groups.get(name, name) in kept]
         try:
             labelled = label_all(subset)
         except DataError:
@@ -144,13 +155,13 @@ def _refuse_unstable_labels(tree: Tree, items: list[Item], label_all: Callable[[
             "whether there is a test part": len({bool(item.is_held_out) for item in labelled}) > 1,
         }
 
-    refuse_unstable(guess, len(tree.pictures), tree.pictures.__getitem__)
+    refuse_unstable(guess, len(units), units.__getitem__)
 
 
 def _guess_labels(tree: Tree, path: Path, label: str, options: ReadOptions, table: str) -> Labelling:
     if table:
         labelling_report = DataDiagnostics()
-        rows, dialect = guess_rows(tree.read(table), table, labelling_report, label)
+        rows, dialect = guess_rows(tree.read(table), table, labelling_report, label, options)
         items = label_by_table(rows, tree.pictures, table, labelling_report, label, dialect, options)
         if not items:
             raise NoListedPicturesError(path)

@@ -346,6 +346,9 @@ class _PictureIndex:
     def is_ambiguous(self, cell: str) -> bool:
         """Return whether `find` fails because several pictures have this name."""
         name = cell.casefold().replace("\\", "/")
+        digits = name.removesuffix(".0")
+        if self._whole_paths and digits.isdecimal() and len(digits) < DIGITS_MAX and int(digits) in self._by_number:
+            return True  # such as 7 for both 07.jpg and 007.jpg
         return name in self._by_path_suffix and self._by_path_suffix[name] is None
 
     def find(self, cell: str) -> str | None:

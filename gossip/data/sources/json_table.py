@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 
 from gossip.data.sources.picture_files import is_picture
-from gossip.data.sources.table import find_title, split_cell
+from gossip.data.sources.table import value_in
+from gossip.data.sources.typed_values import json_text
 from gossip.errors import DataError
 from gossip.util.text import parse_json
 
@@ -19,10 +21,10 @@ EMPTY_PER_FILLED_CELL_MAX = 30
 COCO_KEYS = {"images", "annotations", "categories"}  # iNaturalist and other data sets use COCO's format as well
 
 
-def rows_from_json(text: str, name: str) -> list[list[str]]:
+def rows_from_json(text: str, name: str, *, is_private: bool = False) -> list[list[str]]:
     """Parse JSON or JSON Lines into rows of text, starting with the header if there is one. Raises DataError."""
     try:
-        rows = _rows(_parse_document(text), name)
+        rows = _rows(_parse_document(text), name, is_private)
     except ValueError as error:
         raise DataError(f"{name}: not valid JSON ({error}); expected a list of objects, or one per line") from error
     except (KeyError, TypeError, AttributeError) as error:
@@ -30,7 +32,7 @@ def rows_from_json(text: str, name: str) -> list[list[str]]:
             f'{name}: JSON of an unknown form; expected a list of objects such as {{"file_name": "1.jpg", "label": '
             '"cat"}'
         ) from error
-    return [[_as_text(value) for value in row] for row in rows]
+    return [[json_text(value) for value in row] for row in rows]
 
 
 def json_records(text: str, name: str, *, by_line: bool) -> list[Any] | None:
@@ -45,7 +47,10 @@ def json_records(text: str, name: str, *, by_line: bool) -> list[Any] | None:
         document = parse_json(text)
     except ValueError as error:
         raise DataError(f"{name}: not valid JSON ({error}); check the schema's [dialect]") from error
-    return document if isinstance(document, list) and any(isinstance(entry, dict) for entry in document) else None
+    if not isinstance(document, list):
+        return None
+    kinds = Counter(map(type, document))
+    return document if kinds[dict] and kinds[dict] >= kinds[list] else None
 
 
 def _parse_line(line: str) -> Any:
@@ -59,20 +64,9 @@ def rows_from_records(records: list[Any], keys: Sequence[str], malformed: list[s
     """Yield each object's values for `keys`. Entries that are not objects are added to `malformed`."""
     for record in records:
         if isinstance(record, dict):
-            yield [_as_text(_lookup(record, key)) for key in keys]
+            yield [json_text(value_in(record, key)) for key in keys]
         else:
-            malformed.append(_as_text(record)[:40])
-
-
-def _lookup(record: dict[str, Any], key: str) -> Any:
-    """Return a record's value. The key "embedding 3" also matches the third number in the field "embedding"."""
-    if title := find_title(key, record):
-        return record[title]
-    base_key, _, position = key.rpartition(" ")
-    if not position.isdecimal() or not (title := find_title(base_key, record)):
-        return None
-    numbers = record[title] if isinstance(record[title], list) else split_cell(_as_text(record[title]))
-    return numbers[int(position) - 1] if 0 < int(position) <= len(numbers) else None
+            malformed.append(json_text(record)[:40])
 
 
 def refuse_sparse_table(rows: int, columns: int, filled: int, name: str) -> None:
@@ -100,7 +94,7 @@ def _parse_document(text: str) -> Any:
     return records
 
 
-def _rows(document: Any, name: str) -> list[list[Any]]:
+def _rows(document: Any, name: str, is_private: bool = False) -> list[list[Any]]:
     """Convert parsed JSON to rows.
 
     Raises KeyError, TypeError or AttributeError if it is not a table, and DataError if it is too sparse.
@@ -116,7 +110,10 @@ def _rows(document: Any, name: str) -> list[list[Any]]:
         return _rows_of_object(document, name)
     if all(isinstance(record, list) for record in document):
         return list(document)
-    keys = list(dict.fromkeys(key for record in document for key in record.keys()))  # noqa: SIM118 - must raise for a str
+    orders = Counter(tuple(record.keys()) for record in document)
+    # The order of the columns is public, so it follows most private records, and not the first.
+    ranked = sorted(orders, key=lambda order: (-orders[order], order)) if is_private else orders
+    keys = list(dict.fromkeys(chain.from_iterable(ranked)))
     refuse_sparse_table(len(document), len(keys), sum(map(len, document)), name)
     return [keys, *([record.get(key) for key in keys] for record in document)]
 
@@ -147,11 +144,3 @@ def _coco_rows(document: dict[str, Any]) -> list[list[Any]]:
         ["file", "label"],
         *([files[annotation["image_id"]], names[annotation["category_id"]]] for annotation in document["annotations"]),
     ]
-
-
-def _as_text(value: Any) -> str:
-    if type(value) in (int, float):
-        return repr(value)
-    if value is None:
-        return ""
-    return value if isinstance(value, str) else json.dumps(value)

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from gossip.data.sources import losses
 from gossip.data.sources.arrays import as_pixels
-from gossip.data.sources.column import Cells, TableColumn, as_text, select_rows
+from gossip.data.sources.column import TableColumn, select_rows, with_decimal_mark
 from gossip.data.sources.features import Feature, category_features, date_features, numeric_features
 from gossip.data.sources.groups import group_ids, resolve_group_splits
 from gossip.data.sources.labels import UNLABELLED, check_labels, declared_labels, unify_label_spellings
@@ -26,9 +26,14 @@ from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.scaling import fit_and_scale, is_square_image_size
 from gossip.data.sources.schema import CORRECT_SCHEMA_ADVICE, INFER, Field, ReadOptions, Schema
-from gossip.data.sources.schema_inference import apply_label_and_group_options, infer_schema, is_free_text
+from gossip.data.sources.schema_inference import (
+    apply_label_and_group_options,
+    infer_schema,
+    is_free_text,
+    unusable_type,
+)
 from gossip.data.sources.source import DataDiagnostics, Item, Pixels, Source, natural_sorted
-from gossip.data.sources.table import Table, columns_in_schema, find_title
+from gossip.data.sources.table import Table, columns_in_schema, find_title, is_listed
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
 from gossip.util.text import join_first_names
@@ -62,7 +67,7 @@ def table_source(
         raise DataError(f"{name}: a table, but the schema has no [columns]; run gossip data look to write a schema")
     schema = apply_label_and_group_options(options.schema, name, label, options.group)
     columns = {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
-    unlisted = [title for title in table.by_title() if not find_title(title, columns) and f"{title} 1" not in columns]
+    unlisted = [title for title in table.by_title() if not is_listed(title, columns)]
     if options.is_private:
         _refuse_misspelt_columns(schema, table, columns, unlisted, name)
     # Report the unlisted columns as affecting 100 % of the rows, because warnings that affect many rows are shown
@@ -143,7 +148,7 @@ class _TableReader:
 
         def cells() -> dict[str, Sequence[str]]:
             return {
-                title: _format_with_decimal_mark(select_rows(column, rows), decimal_marks[title])
+                title: with_decimal_mark(select_rows(column, rows), decimal_marks[title])
                 for title, column in inputs.items()
             }
 
@@ -257,6 +262,7 @@ class _TableReader:
             if not features:
                 is_date = field.type == "date"
                 reason = "with the same date in all rows" if is_date else "whose text is constant or rarely repeats"
+                reason = unusable_type(column) or reason
                 self._diagnostics.add_feature_warning(f"columns of {self._name} {reason}, left out", title)
             self._columns[title].clear_cache()
             yield from features
@@ -295,15 +301,10 @@ class _TableReader:
                 "with gossip.torch.join"
             )
         unusable = f"; constant, ignored or different in each row: {join_first_names(others, 10)}" if others else ""
+        reasons = {title: reason for title in others[:10] if (reason := unusable_type(self._columns[title]))}
+        unusable += "".join(f"; columns {reason}: {title}" for title, reason in reasons.items())
         return DataError(f"{self._name}: no column to learn from apart from the label{unusable}")
 
 
 def _is_among(cells: Sequence[str], values: set[str]) -> Mask:
     return np.fromiter(map(values.__contains__, cells), bool, len(cells))
-
-
-def _format_with_decimal_mark(cells: Cells, decimal: str) -> Sequence[str]:
-    """Format cells as text with the column's decimal mark, so that they can be parsed again."""
-    if isinstance(cells, np.ndarray) and decimal != ".":
-        return [text.replace(".", decimal) for text in as_text(cells)]
-    return as_text(cells)

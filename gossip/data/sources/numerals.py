@@ -66,6 +66,11 @@ _NUMBER = r"[+-]?[.,]?\d(?:[\d.,]*\d)?(?:[eE][+-]?\d+)?"
 NUMBER_WITH_UNIT = re.compile(rf"({_NUMBER}) ?((?:[^\d\s.,:;/+_()-]|/(?=\D))\S{{0,15}}(?: [^\d\s]{{1,8}})?)")  # 246 kW
 # For example, 5 ft 11 in.
 TWO_NUMBERS_WITH_UNITS = re.compile(rf"""(\d+) ?(ft|'|lbs?|h|hrs?|m(?=.*s)|min|y|years?) ?({_NUMBER}) ?([a-z"']+)""")
+# Durations, as Python and pandas print them (1 day, 2:30:00) and as in ISO 8601 (P1DT2H30M0S).
+DURATIONS = (
+    re.compile(r"(-?\d+) days?,? \+?(\d\d?):(\d\d):(\d\d(?:\.\d+)?)"),
+    re.compile(r"P(?=\d*D?T\d)(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?"),
+)
 
 
 def is_number(cell: str) -> bool:
@@ -204,6 +209,8 @@ def _parse_cell(cell: str, decimal: DecimalMark, unit: str, marks: bool) -> floa
     if decimal == ".":
         with suppress(ValueError):
             return float(cell)
+    if ("day" in cell or cell[:1] == "P") and (seconds := _duration_seconds(cell)) is not None:
+        return seconds * (conversion_factor("s", unit or "s") or math.nan)
     if not unit and not marks:
         return _parse_number(_normalise(cell), decimal)
     total = 0.0
@@ -216,6 +223,14 @@ def _parse_cell(cell: str, decimal: DecimalMark, unit: str, marks: bool) -> floa
             value = _parse_number(number, "," if decimal == "." else ".")
         total += value * (factor or math.nan)
     return total
+
+
+def _duration_seconds(cell: str) -> float | None:
+    match = next(filter(None, (pattern.fullmatch(cell) for pattern in DURATIONS)), None)
+    if not match:
+        return None
+    days, hours, minutes, seconds = (float(part or 0) for part in match.groups())
+    return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
 
 
 def _parse_number(text: str, decimal: DecimalMark) -> float:

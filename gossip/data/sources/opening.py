@@ -21,7 +21,14 @@ from gossip.data.sources.numbers import table_source
 from gossip.data.sources.parquet import from_parquet
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, PICTURE_SUFFIXES, UNREADABLE_PHOTO_REASONS, is_picture
 from gossip.data.sources.quick_table import FAST_READER_BYTES_MIN, read_columns
-from gossip.data.sources.recognising import is_parquet, is_table, parquet_files, tables_by_content
+from gossip.data.sources.recognising import (
+    is_archive,
+    is_parquet,
+    is_table,
+    may_be_table,
+    parquet_files,
+    tables_by_content,
+)
 from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.data.sources.source import DataDiagnostics, Source
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
@@ -50,7 +57,7 @@ NEARBY_FILES_MAX = 20_000  # files to scan near a table that has no picture suff
 # holds the pictures' labels, so the unreadable pictures are an error.
 UNREADABLE_PICTURES_MAX = 10
 EXAMPLES_SHOWN = 3
-READER_VERSION = b"7"  # increase when the same data are read differently, to invalidate cached data sets
+READER_VERSION = b"8"  # increase when the same data are read differently, to invalidate cached data sets
 
 
 def open_source(path: Path, label: str = "", classes: Sequence[str] = (), options: ReadOptions = INFER) -> Source:
@@ -94,7 +101,8 @@ def _open(path: Path, label: str, options: ReadOptions) -> Source:
         return from_npz(path.read_bytes(), path.name)
     if path.is_file() and is_parquet(path):
         return from_parquet({path.name: path}, label, options)
-    if is_table(path):
+    # With a schema, the rows do not decide whether a file is a table.
+    if is_table(path) or (options.schema and options.schema.columns and path.is_file() and not is_archive(path)):
         return _from_table(path, label, options)
     tree = open_tree(path, with_archives=options.is_private)
     return (
@@ -156,7 +164,7 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
             return table_source(table, path.name, diagnostics, label, options)
     if schema:
         return _from_table_content(data, path.name, label, options)
-    rows, dialect = guess_rows(data, path.name, diagnostics, label, is_private=options.is_private)
+    rows, dialect = guess_rows(data, path.name, diagnostics, label, options)
     cells = {cell.rpartition("/")[2] for row in rows[:PICTURE_SEARCH_ROWS] for cell in row}
     # Detecting pictures by content opens every file, so do that only if the table mentions a nearby file.
     if tree and any(name.rpartition("/")[2] in cells for name in tree.names):
@@ -182,7 +190,7 @@ def _from_table_content(data: bytes, name: str, label: str, options: ReadOptions
     if options.schema:
         table = read_table(data, name, diagnostics, options.schema, is_private=options.is_private)
     else:
-        table = guess_header(*guess_rows(data, name, diagnostics, label, is_private=options.is_private), label)
+        table = guess_header(*guess_rows(data, name, diagnostics, label, options), label)
     return table_source(table, name, diagnostics, label, options)
 
 
@@ -203,9 +211,11 @@ def _open_without_pictures(tree: Tree, path: Path, label: str, options: ReadOpti
         return from_cifar(tree, batches)
     if CIFAR100_FILES <= {*base_names.values()}:
         return from_cifar(tree, [name for name, base in base_names.items() if base in CIFAR100_FILES])
-    if isinstance(tree, FolderTree) and (files := parquet_files(tree)):
+    if isinstance(tree, FolderTree) and (files := parquet_files(tree, is_private=options.is_private)):
         return from_parquet(files, label, options)
     data_files = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
+    if options.is_private and options.schema:  # one row could change which files look like tables
+        data_files = data_files or [*filter(may_be_table, tree.names)]
     data_files = data_files or tables_by_content(tree)
     unreadable = {
         reason: names for reason, names in tree.survey().left_out.items() if reason in UNREADABLE_PHOTO_REASONS

@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gossip.data.sources.arrays import IMAGE_WORDS
-from gossip.data.sources.column import LONG_INTEGER, Cells, as_text
+from gossip.data.sources.column import LONG_INTEGER, Cells, as_text, with_decimal_mark
 from gossip.data.sources.labels import (
     LABEL_WORDS,
     SPLIT_TITLES,
@@ -29,9 +30,11 @@ from gossip.data.sources.labels import (
 )
 from gossip.data.sources.numbers import table_source
 from gossip.data.sources.parts import is_held_out_path
-from gossip.data.sources.schema import INFER, Dialect, ReadOptions
+from gossip.data.sources.picture_files import HEAD_BYTES, PICTURE_SIGNATURE, signature_skip_reason
+from gossip.data.sources.schema import INFER, Dialect, ReadOptions, Schema
 from gossip.data.sources.source import DataDiagnostics, Item, Pictures, Source
-from gossip.data.sources.table import Table
+from gossip.data.sources.table import Table, find_title, split_named_compounds, unique_titles
+from gossip.data.sources.typed_values import cell_text, plain_value
 from gossip.errors import DataError, MissingExtraError
 from gossip.platforms.shell import install_extra
 from gossip.util.text import normalised, parse_json
@@ -39,6 +42,7 @@ from gossip.util.text import normalised, parse_json
 # Hive uses this value in a partition's folder name if the partition column is null.
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 UNNAMED_INDEX = re.compile(r"__(index_level_\d+|null_dask_index)__")
+SAMPLED_ROWS = 20  # leading values that show whether a binary column holds pictures
 
 
 def from_parquet(files: Mapping[str, Path], label_option: str = "", options: ReadOptions = INFER) -> Source:
@@ -54,13 +58,15 @@ def from_parquet(files: Mapping[str, Path], label_option: str = "", options: Rea
         MissingExtraError: If pyarrow is not installed.
     """
     diagnostics = DataDiagnostics()
+    if options.schema and options.schema.columns and not options.schema.column_with("file"):
+        return _from_feature_table(files, diagnostics, label_option, options)
     items = []
     locations = []  # (column, row) of each item's picture
     all_class_names: list[str] = []
     for name, path in files.items():
         with _translate_errors(path):
             schema = _schema(name, path)
-            pictures = _picture_column(schema, label_option)
+            pictures = _picture_column(schema, path, label_option)
             if not pictures:
                 return _from_feature_table(files, diagnostics, label_option, options)
             label = _label_column(schema, name, label_option, diagnostics)
@@ -160,22 +166,44 @@ def _index_columns(schema: Any) -> list[str]:
 
 
 def _values(column: Any) -> list[Any]:
-    """Convert a column to Python objects, truncating nanoseconds, which `datetime` cannot represent."""
-    from pyarrow import duration, time64, timestamp, types
-
-    kind = column.type.value_type if types.is_dictionary(column.type) else column.type
-    if getattr(kind, "unit", "") == "ns":
-        microsecond_type = time64("us") if types.is_time(kind) else duration("us")
-        column = column.cast(kind).cast(
-            timestamp("us", kind.tz) if types.is_timestamp(kind) else microsecond_type, safe=False
-        )
-    # Nested timestamps cannot serve as labels or features, so they are not converted.
-    elif types.is_nested(kind) and "[ns" in str(kind):
-        return [None] * len(column)
-    return list(column.to_pylist())
+    """Convert a column to Python objects. A value that Python cannot represent, such as the year 10000, is None."""
+    kind = _without_nanoseconds(column.type)
+    column = column if kind == column.type else column.cast(kind, safe=False)
+    with suppress(ValueError, OverflowError):
+        return list(column.to_pylist())
+    values: list[Any] = [None] * len(column)
+    for row, scalar in enumerate(column):
+        with suppress(ValueError, OverflowError):
+            values[row] = scalar.as_py()
+    return values
 
 
-def _picture_column(schema: Any, label_option: str) -> str:
+def _without_nanoseconds(kind: Any) -> Any:
+    """Return an Arrow type with microseconds in place of nanoseconds, which `datetime` cannot represent."""
+    from pyarrow import duration, large_list, map_, struct, time64, timestamp, types
+
+    if "[ns" not in str(kind):
+        return kind
+    if types.is_struct(kind):
+        return struct([field.with_type(_without_nanoseconds(field.type)) for field in kind])
+    if types.is_map(kind):
+        return map_(_without_nanoseconds(kind.key_type), _without_nanoseconds(kind.item_type))
+    if types.is_dictionary(kind):
+        return _without_nanoseconds(kind.value_type)
+    if _is_list(kind):
+        return large_list(_without_nanoseconds(kind.value_type))
+    if types.is_timestamp(kind):
+        return timestamp("us", kind.tz)
+    return time64("us") if types.is_time(kind) else duration("us") if types.is_duration(kind) else kind
+
+
+def _is_list(kind: Any) -> bool:
+    from pyarrow import types
+
+    return bool(types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind))
+
+
+def _picture_column(schema: Any, path: Path, label_option: str) -> str:
     """Return the name of the binary or struct column that holds the pictures, or "" if there is none."""
     from pyarrow import types
 
@@ -187,8 +215,20 @@ def _picture_column(schema: Any, label_option: str) -> str:
         or types.is_large_binary(field.type)
         or (types.is_struct(field.type) and field.type.get_field_index("bytes") >= 0)
         if normalise_title(field.name) not in (*LABEL_WORDS, normalise_title(label_option))
+        if normalise_title(field.name) in IMAGE_WORDS or _begins_with_pictures(path, field.name)
     }
     return max(scores, key=scores.__getitem__, default="")
+
+
+def _begins_with_pictures(path: Path, header: str) -> bool:
+    """Return whether at least half of a column's first values are pictures, and not hashes, text or sound."""
+    from pyarrow import parquet
+
+    with parquet.ParquetFile(path) as file:
+        batch = next(file.iter_batches(SAMPLED_ROWS, columns=[header]), None)
+    values = _values(_picture_bytes_column(batch[0])) if batch else []
+    heads = [value[:HEAD_BYTES] for value in values if isinstance(value, bytes)]
+    return 2 * sum(bool(PICTURE_SIGNATURE.match(head) or signature_skip_reason(head)) for head in heads) >= len(heads)
 
 
 def _picture_bytes_column(column: Any) -> Any:
@@ -235,7 +275,8 @@ def _from_feature_table(
 ) -> Source:
     """Read tabular data. The pandas index is dropped, because it reveals the order in which rows were collected."""
     first_name, path = next(iter(files.items()))
-    schema = _schema(first_name, path)
+    with _translate_errors(path):
+        schema = _schema(first_name, path)
     label = (
         label_column(schema.names, label_option, first_name)
         if normalise_title(label_option) in {"", *map(normalise_title, schema.names)}
@@ -250,13 +291,57 @@ def _from_feature_table(
     diagnostics.add(
         f"columns of {first_name} that are pandas' index, left out (reset_index() makes them features)", *index
     )
-    return table_source(
-        Table(*_table(files, index), Dialect(format="parquet")), first_name, diagnostics, label_option, options
-    )
+    if options.schema:
+        titles, columns = _table_in_schema(files, index, options.schema, is_private=options.is_private)
+    else:
+        titles, columns = _table(files, index, is_private=options.is_private)
+    table = Table(titles, columns, Dialect(format="parquet"))
+    return table_source(table, first_name, diagnostics, label_option, options)
 
 
-def _table(files: Mapping[str, Path], excluded: Collection[str] = ()) -> tuple[list[str], list[Cells]]:
-    """Concatenate the files and return the column names and columns. Raises DataError."""
+def _table_in_schema(
+    files: Mapping[str, Path], excluded: Collection[str], schema: Schema, *, is_private: bool
+) -> tuple[list[str], list[Cells]]:
+    """Concatenate files that are each read by the schema. A column that a file lacks is empty in its rows."""
+    tables: list[tuple[int, dict[str, Cells]]] = []
+    for name, path in files.items():
+        columns: dict[str, Cells] = {}
+        with _translate_errors(path):
+            table = _read(name, path)
+            names = _class_names(table.schema)
+            for header, title, column in zip(
+                table.column_names, unique_titles(table.column_names), table.columns, strict=True
+            ):
+                if not find_title(title, schema.columns) and not _filter_headers([header], excluded):
+                    continue
+                parts = [] if is_private else _list_positions(column)
+                if f"{title} {len(parts)}" in schema.columns and f"{title} {len(parts) + 1}" not in schema.columns:
+                    columns |= {f"{title} {position}": part for position, part in enumerate(parts, 1)}
+                else:
+                    columns[title] = _cells(column, names.get(header, []), _decimal_mark(title, schema))
+        columns = split_named_compounds(columns, schema.columns)
+        listed = {wanted: found for wanted in schema.columns if (found := find_title(wanted, columns))}
+        unlisted = {title: cells for title, cells in columns.items() if title not in listed.values()}
+        tables.append((len(table), unlisted | {wanted: columns[title] for wanted, title in listed.items()}))
+    titles = list(dict.fromkeys(title for _, columns in tables for title in columns))
+    return titles, [
+        _concatenate([columns.get(title, [""] * rows) for rows, columns in tables], _decimal_mark(title, schema))
+        for title in titles
+    ]
+
+
+def _decimal_mark(title: str, schema: Schema) -> str:
+    listed_title = find_title(title, schema.columns)
+    return schema.columns[listed_title].decimal if listed_title else "."
+
+
+def _table(
+    files: Mapping[str, Path], excluded: Collection[str] = (), *, is_private: bool = False
+) -> tuple[list[str], list[Cells]]:
+    """Concatenate the files and return the column names and columns. Raises DataError.
+
+    Private lists stay whole, so that their length is guessed later, where each guess is checked.
+    """
     first_name, path = next(iter(files.items()))
     with _translate_errors(path):
         headers = _filter_headers(_schema(first_name, path).names, excluded)
@@ -272,7 +357,9 @@ def _table(files: Mapping[str, Path], excluded: Collection[str] = ()) -> tuple[l
             ]
             del table  # so that each column's memory is free once it is read
             for header, parts in zip(reversed(headers), reversed(column_parts), strict=True):
-                parts.append(_columns(columns.pop(), names.get(header, [])))
+                column = columns.pop()
+                positions = [] if is_private else _list_positions(column)
+                parts.append(positions or [_cells(column, names.get(header, []))])
     titles: list[str] = []
     joined: list[Cells] = []
     for header, parts in zip(headers, column_parts, strict=True):
@@ -291,34 +378,50 @@ def _filter_headers(headers: Sequence[str], excluded: Collection[str]) -> list[s
     return [header for header in headers if header not in excluded and not UNNAMED_INDEX.fullmatch(header)]
 
 
-def _concatenate(parts: list[Cells]) -> Cells:
+def _concatenate(parts: list[Cells], decimal: str = ".") -> Cells:
     if len(parts) == 1:
         return parts[0]
     arrays = [part for part in parts if isinstance(part, np.ndarray)]
-    return np.concatenate(arrays) if len(arrays) == len(parts) else [cell for part in parts for cell in as_text(part)]
+    if len(arrays) == len(parts):
+        return np.concatenate(arrays)
+    return [cell for part in parts for cell in with_decimal_mark(part, decimal)]
 
 
-def _columns(column: Any, names: list[str]) -> list[Cells]:
-    """Convert an Arrow column to cells. Numeric lists of equal length, such as embeddings, become several columns.
+def _list_positions(column: Any) -> list[Cells]:
+    """Split numeric lists of one length, such as embeddings, into columns. Return [] for any other column.
 
-    `names` holds the class names if the column has integer labels.
+    This is a faster way to the numbers that table.py finds in the lists' text.
     """
     from pyarrow import compute, types
 
     kind = column.type
-    if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
-        lengths = compute.unique(compute.list_value_length(column)).to_pylist()
-        inner = kind.value_type
-        if len(lengths) == 1 and (lengths[0] or 0) > 1 and (types.is_floating(inner) or types.is_integer(inner)):
-            values = compute.list_flatten(column).to_numpy().astype(np.float64)
-            return [*values.reshape(-1, lengths[0]).T]
-        # Lists of unequal length are kept as text and split later, so that one irregular row does not discard the
-        # column.
-        if max(length or 0 for length in (0, *lengths)) > 1:
-            return [[str(value or "") for value in _values(column)]]
-    if (types.is_floating(kind) or types.is_integer(kind)) and not names:
-        numbers = column.to_numpy().astype(np.float64)
-        numbers[np.isinf(numbers)] = np.nan
+    if not _is_list(kind) or not (types.is_floating(kind.value_type) or types.is_integer(kind.value_type)):
+        return []
+    lengths = compute.unique(compute.list_value_length(column)).to_pylist()
+    if len(lengths) != 1 or (lengths[0] or 0) < 2:
+        return []
+    return [*_numbers(compute.list_flatten(column)).reshape(-1, lengths[0]).T]
+
+
+def _numbers(column: Any) -> NDArray[np.float64]:
+    numbers: NDArray[np.float64] = column.to_numpy().astype(np.float64)
+    numbers[np.isinf(numbers)] = np.nan
+    return numbers
+
+
+def _cells(column: Any, names: list[str], decimal: str = ".") -> Cells:
+    """Convert each value of an Arrow column by itself. `names` holds the class names if it has integer labels."""
+    from pyarrow import types
+
+    kind = column.type
+    if (types.is_floating(kind) or types.is_integer(kind) or types.is_decimal(kind)) and not names:
+        numbers = _numbers(column)
         if types.is_floating(kind) or not (np.abs(numbers) >= LONG_INTEGER).any():
-            return [numbers]
-    return [[_label_text(value, names) for value in _values(column)]]
+            return numbers
+
+    def text(value: Any) -> str:
+        if isinstance(value, list) and len(value) <= 1:
+            value = value[0] if value else None
+        return _label_text(value, names) if names and isinstance(value, int) else cell_text(value, decimal)
+
+    return [text(plain_value(value)) for value in _values(column)]

@@ -36,9 +36,9 @@ def label_by_layout(tree: Tree, names: Sequence[str], layout: PhotoLayout, class
     """
     folders = {name: _folders(tree.path_including_archive(name)) for name in names}
     if layout.label == "filename":
-        candidates = {
-            item.name: [item.label] for item in label_by_file_name(names, DataDiagnostics(), is_requested=True)
-        }
+        name_by_path = {tree.path_including_archive(name): name for name in names}  # a name may have got a prefix
+        named_items = label_by_file_name([*name_by_path], DataDiagnostics(), is_requested=True)
+        candidates = {name_by_path[item.name]: [item.label] for item in named_items}
     else:
         candidates = {name: _class_candidates(path, layout.label) for name, path in folders.items()}
     texts = list({text for photo_texts in candidates.values() for text in photo_texts})

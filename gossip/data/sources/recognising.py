@@ -18,6 +18,7 @@ from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
 
 PARQUET_MAGIC = b"PAR1"
+ARCHIVE_MAGIC = re.compile(rb"PK\x03\x04|.{257}ustar(\0|  \0)", re.DOTALL)
 WORKBOOK_ENTRIES = {"xl/workbook.xml", "xl/workbook.bin", "content.xml"}  # every zip-based spreadsheet has one of these
 HEAD_BYTES = 1 << 18  # bytes inspected per file; enough for several rows even of pixel data
 REGULAR_SHARE_MIN = 0.8  # share of the first lines that must have the same number of cells
@@ -35,7 +36,7 @@ def is_table(path: Path) -> bool:
         return False
     if path.name.lower().endswith((*SUFFIXES, ".parquet")) or is_parquet(path):
         return True
-    if not _may_be_table(path.name):
+    if not may_be_table(path.name):
         return False
     with suppress(*ARCHIVE_READ_ERRORS):
         head = _head(path)
@@ -45,6 +46,14 @@ def is_table(path: Path) -> bool:
         # SPREADSHEET_MAGIC[1] begins a legacy .xls file.
         return head[:4] == SPREADSHEET_MAGIC[1] or _is_text_table(head, min_rows=1)
     return False
+
+
+def is_archive(path: Path) -> bool:
+    """Return whether a file is named like a zip or tar file, or begins like one."""
+    with suppress(*ARCHIVE_READ_ERRORS):
+        if ARCHIVE_MAGIC.match(_head(path)):
+            return True
+    return path.name.lower().endswith(ARCHIVE_SUFFIXES)
 
 
 def is_parquet(path: Path) -> bool:
@@ -59,10 +68,16 @@ def is_parquet(path: Path) -> bool:
     return False
 
 
-def parquet_files(folder: FolderTree) -> dict[str, Path]:
-    """Return a folder's Parquet files by name, including Hive's 000000_0 but not files such as _metadata."""
+def parquet_files(folder: FolderTree, *, is_private: bool = False) -> dict[str, Path]:
+    """Return a folder's Parquet files by name, including Hive's 000000_0 but not files such as _metadata.
+
+    For private data, each file is judged by itself, because a file may hold a single sample.
+    """
     by_suffix = {name: folder.paths[name] for name in folder.names if name.lower().endswith(".parquet")}
     others = [name for name in folder.names if not folder.paths[name].name.startswith("_")]
+    if is_private:
+        originals = [name for name in others if ".parquet" not in folder.paths[name].name.lower()]  # no a.parquet.bak
+        return by_suffix | {name: folder.paths[name] for name in originals if is_parquet(folder.paths[name])}
     if by_suffix or not any(is_parquet(folder.paths[name]) for name in others[:INSPECTED_FILES_MAX]):
         return by_suffix
     return {name: folder.paths[name] for name in others if is_parquet(folder.paths[name])}
@@ -71,7 +86,7 @@ def parquet_files(folder: FolderTree) -> dict[str, Path]:
 def tables_by_content(tree: Tree) -> list[str]:
     """Return the files in a folder or archive whose content looks like a text table."""
     tables = []
-    for name in [*filter(_may_be_table, tree.names)][:INSPECTED_FILES_MAX]:
+    for name in [*filter(may_be_table, tree.names)][:INSPECTED_FILES_MAX]:
         with suppress(DataError, *ARCHIVE_READ_ERRORS):
             head = _head(tree.paths[name] if isinstance(tree, FolderTree) else tree.read(name))
             if _is_text_table(head, FOLDER_TABLE_ROWS_MIN):
@@ -79,7 +94,8 @@ def tables_by_content(tree: Tree) -> list[str]:
     return tables
 
 
-def _may_be_table(name: str) -> bool:
+def may_be_table(name: str) -> bool:
+    """Return whether a file's name allows it to be a table."""
     return not is_picture(name) and not name.lower().endswith(NON_TABLE_SUFFIXES)
 
 

@@ -8,18 +8,21 @@ This module decides each column's role, and `field_inference.py` its type and no
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from gossip.data.sources.column import TableColumn, normalise_category
+from gossip.data.sources.column import TableColumn, as_text, normalise_category
 from gossip.data.sources.field_inference import EVIDENCE_ROWS, infer_fields, with_missing_codes
 from gossip.data.sources.groups import (
+    group_ids,
     guess_group,
     has_group_prefixes,
     has_repeats,
@@ -32,7 +35,15 @@ from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.schema import NO_GROUP, Field, ReadOptions, Role, Schema
 from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.stability import refuse_unstable
-from gossip.data.sources.table import Table, find_title, split_compounds, split_named_compounds, title_words
+from gossip.data.sources.table import (
+    Table,
+    columns_in_schema,
+    find_title,
+    split_compounds,
+    split_named_compounds,
+    title_words,
+)
+from gossip.data.sources.typed_values import BINARY_PREFIX
 from gossip.errors import DataError
 
 # Without a header, a first column with at most this many distinct values may be the label.
@@ -47,6 +58,14 @@ FREE_TEXT_CHARS = 20
 Columns = Mapping[str, TableColumn]
 
 
+class _Units(NamedTuple):
+    """The rows or groups that differential privacy protects."""
+
+    representatives: NDArray[np.intp]  # one row of each unit, in ascending order
+    by_row: NDArray[np.intp]  # each row's unit, as an index into `representatives`; -1 for a row without a group
+    describe: Callable[[int], str]  # names a unit
+
+
 def infer_schema(
     table: Table, name: str, label: str, options: ReadOptions, diagnostics: DataDiagnostics
 ) -> tuple[Schema, Columns]:
@@ -57,6 +76,7 @@ def infer_schema(
         name: Its name in messages.
         label: The value of --label, or "".
         options: With `is_private`, each guess is checked not to depend on one row, and is reported to `on_guess`.
+            With a group too, the guesses rest on one row of each group, so every threshold counts groups.
         diagnostics: Receives the guesses that the user should know of.
 
     Returns:
@@ -65,11 +85,17 @@ def infer_schema(
     Raises:
         DataError: If the label is unclear, a named column is absent, or one private row decides a guess.
     """
-    guesser = _Guesser(table, name, label, options, diagnostics)
-    if options.is_private:
-        _refuse_unstable_guesses(table, name, label, options)
-        options.on_guess(_describe_fields(guesser.fields))
-    return guesser.schema(), guesser.columns
+    if not options.is_private:
+        guesser = _Guesser(table, name, label, options, diagnostics)
+        return guesser.schema(), guesser.columns
+    units = _protected_units(table, name, options)
+    guesser = _Guesser(table.with_rows(units.representatives), name, label, options, diagnostics)
+    _refuse_unstable_guesses(table, units, name, label, options)
+    options.on_guess(_describe_fields(guesser.fields))
+    schema = guesser.schema()
+    if not options.has_explicit_group:
+        return schema, guesser.columns
+    return schema, {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
 
 
 def apply_label_and_group_options(schema: Schema, name: str, label: str, group: str) -> Schema:
@@ -100,8 +126,24 @@ def resolve_group_option(group: str, titles: Sequence[str], label: str, name: st
     return title
 
 
+def unusable_type(column: TableColumn) -> str:
+    """Say what a column holds if that is neither numbers, dates nor words, or else return ""."""
+    cells = list(column.counts)[:200]
+    if not cells:
+        return "that are empty"
+    if 2 * sum(cell.startswith(BINARY_PREFIX) for cell in cells) > len(cells):
+        return "that hold binary data"
+    if 2 * sum(cell[0] + cell[-1] == "[]" for cell in cells) > len(cells):
+        return "that hold lists other than numbers of one length"
+    if 2 * sum(cell[0] + cell[-1] == "{}" for cell in cells) > len(cells):
+        return "that hold objects without common keys"
+    return ""
+
+
 def is_free_text(column: TableColumn) -> bool:
     """Return whether a column holds sentences rather than categories or identifiers."""
+    if unusable_type(column):
+        return False
     cells = list(column.counts)[:200]
     has_phrases = 2 * sum(" " in cell or not cell.isascii() for cell in cells) > len(cells)
     return has_phrases and sum(len(cell.encode(errors="replace")) for cell in cells) >= FREE_TEXT_CHARS * len(cells)
@@ -188,7 +230,7 @@ class _Guesser:
             # Count distinct hashes, which takes less memory than a set of strings.
             hashes = np.fromiter(map(hash, map(normalise_category, column.counts)), np.int64)
             if 2 * len(np.unique(hashes)) > len(column.cells):
-                return "whose text is constant or rarely repeats"
+                return unusable_type(column) or "whose text is constant or rarely repeats"
         return ""
 
     def _is_named_like_id(self, title: str) -> bool:
@@ -296,26 +338,52 @@ class _Guesser:
                 )
 
 
-def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadOptions) -> None:
-    """Raise UnstableGuessError if removing a single row changes the inferred schema."""
+def _protected_units(table: Table, name: str, options: ReadOptions) -> _Units:
+    """Return the rows, or the user's groups. A group's representative depends on its own rows alone."""
+    rows = np.arange(len(table.columns[0]))
+    if not options.has_explicit_group:
+        return _Units(rows, rows, lambda row: f"{name}: row {row + 1}")
+    columns = table.by_title()
+    title = resolve_group_option(options.group, list(columns), "", name)
+    groups = group_ids(as_text(columns[title]))
+    rows_by_group: dict[str, list[int]] = {}
+    for row, group in enumerate(groups):
+        rows_by_group.setdefault(group, []).append(row)
+    rows_by_group.pop("", None)
+    if not rows_by_group:
+        raise DataError("--group: that column is empty; expected an identifier in each row")
+    # Not the first row, which would miss a column that only later visits fill.
+    representatives = sorted(
+        members[int.from_bytes(hashlib.sha256(ascii(group).encode()).digest()[:4]) % len(members)]
+        for group, members in rows_by_group.items()
+    )
+    unit_by_group = {groups[row]: unit for unit, row in enumerate(representatives)}
+    by_row = np.array([unit_by_group.get(group, -1) for group in groups])
+    return _Units(np.array(representatives), by_row, lambda unit: f"{name}: {title} {groups[representatives[unit]]}")
 
-    def guess(rows: NDArray[np.intp]) -> dict[str, object]:
-        guesser = _Guesser(table.with_rows(rows), name, label, options, DataDiagnostics())
+
+def _refuse_unstable_guesses(table: Table, units: _Units, name: str, label: str, options: ReadOptions) -> None:
+    """Raise UnstableGuessError if removing a single row or group changes the inferred schema."""
+
+    def guess(kept: NDArray[np.intp]) -> dict[str, object]:
+        guesser = _Guesser(table.with_rows(units.representatives[kept]), name, label, options, DataDiagnostics())
         guesses: dict[str, object] = {}
         with suppress(DataError):  # reported for the whole table later
             label_title = guesser.schema().column_with("label")
-            if not options.known_classes:
-                counts = Counter(unify_label_spellings(guesser.columns[label_title].text, name, DataDiagnostics()))
+            if not options.known_classes and (label_cells := table.by_title().get(label_title)) is not None:
+                rows = np.flatnonzero(np.isin(units.by_row, kept) | (units.by_row < 0))
+                labels = unify_label_spellings(TableColumn(label_cells).with_rows(rows).text, name, DataDiagnostics())
+                counts = Counter(text for text, _ in set(zip(labels, units.by_row[rows].tolist(), strict=True)))
                 # Rare classes are skipped here, because spec/private_data.py refuses them with its own error message.
                 common = {text for text, count in counts.items() if count >= EVIDENCE_ROWS}
                 # For a subset, list all spellings, so that a class still counts if it drops below EVIDENCE_ROWS.
-                spellings = common if len(rows) == len(table.columns[0]) else counts
-                guesses |= {f"the spelling of the class {text}": True for text in spellings}
+                spellings = common if len(kept) == len(units.representatives) else counts
+                guesses |= {f"the spelling of the class {text}": True for text in sorted(spellings)}
         for title, field in guesser.fields.items():
             guesses[f"how the column {title} is read"] = field if field.role == "feature" else field.role
         return guesses
 
-    refuse_unstable(guess, len(table.columns[0]), lambda row: f"{name}: row {row + 1}")
+    refuse_unstable(guess, len(units.representatives), units.describe)
 
 
 def _describe_fields(fields: Mapping[str, Field]) -> str:

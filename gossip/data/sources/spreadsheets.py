@@ -5,10 +5,11 @@ from __future__ import annotations
 import datetime
 import io
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from gossip.data.sources.source import DataDiagnostics
+from gossip.data.sources.typed_values import cell_text
 from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
 from gossip.platforms.shell import install_extra
@@ -26,7 +27,12 @@ UNREAD_SHEETS_HEADING = "sheets of {} that are not read"
 
 
 def read_spreadsheet(
-    data: bytes, name: str, diagnostics: DataDiagnostics, column: str = "", sheet_name: str = ""
+    data: bytes,
+    name: str,
+    diagnostics: DataDiagnostics,
+    column: str = "",
+    sheet_name: str = "",
+    is_header: Callable[[Sequence[str]], bool] | None = None,
 ) -> tuple[str, Iterator[Sequence[str]]]:
     """Read one sheet, by default the largest visible one. Hidden sheets are used only if all others are empty.
 
@@ -36,12 +42,14 @@ def read_spreadsheet(
         diagnostics: Receives the sheets that are not read.
         column: A column title. Sheets that have it are preferred.
         sheet_name: The sheet to read, or "" to choose one.
+        is_header: If it is given, the sheet is chosen by its header alone, so that no private row can choose it.
 
     Returns:
         The sheet's name and its rows as text.
 
     Raises:
-        DataError: If the file is unreadable, empty or too large, or python-calamine is not installed.
+        DataError: If the file is unreadable, empty or too large, several sheets have the header, or python-calamine is
+            not installed.
     """
     try:
         from python_calamine import CalamineError, CalamineWorkbook, SheetVisibleEnum
@@ -68,17 +76,37 @@ def read_spreadsheet(
         raise DataError(f"{name}: cannot be read as a spreadsheet ({error}); save it as CSV") from error
     if not rows_by_sheet:
         raise DataError(f"{name}: an empty spreadsheet; expected a table, or save it as CSV")
-    chosen_sheet = max(
-        rows_by_sheet, key=lambda sheet: (_has_column(rows_by_sheet[sheet], column), len(rows_by_sheet[sheet]))
-    )
-    is_largest = len(rows_by_sheet[chosen_sheet]) == max(map(len, rows_by_sheet.values()))
-    reason = "is the largest" if is_largest else f"has the column {column!r}"
+    if is_header and len(rows_by_sheet) > 1:
+        chosen_sheet = _only_sheet_with_header(rows_by_sheet, is_header, name)
+        reason = "has the schema's columns"
+    else:
+        chosen_sheet = max(
+            rows_by_sheet, key=lambda sheet: (_has_column(rows_by_sheet[sheet], column), len(rows_by_sheet[sheet]))
+        )
+        is_largest = len(rows_by_sheet[chosen_sheet]) == max(map(len, rows_by_sheet.values()))
+        reason = "is the largest" if is_largest else f"has the column {column!r}"
     others = [sheet for sheet in rows_by_sheet if sheet != chosen_sheet]
     diagnostics.add(f"{UNREAD_SHEETS_HEADING.format(name)}, because {chosen_sheet!r} {reason}", *others)
     diagnostics.add(
         f"hidden {UNREAD_SHEETS_HEADING.format(name)}", *(sheet for sheet in hidden if sheet not in rows_by_sheet)
     )
     return chosen_sheet, ([_format_cell(cell) for cell in row] for row in rows_by_sheet[chosen_sheet])
+
+
+def _only_sheet_with_header(
+    rows_by_sheet: Mapping[str, list[list[object]]], is_header: Callable[[Sequence[str]], bool], name: str
+) -> str:
+    sheets = [
+        sheet
+        for sheet, rows in rows_by_sheet.items()
+        if any(is_header([_format_cell(cell).strip() for cell in row]) for row in rows[:HEADER_SEARCH_ROWS])
+    ]
+    if len(sheets) != 1:
+        raise DataError(
+            f"{name}: has the sheets {', '.join(sheets or rows_by_sheet)}, and with --epsilon their sizes must not "
+            f'choose one; add sheet = "{next(iter(sheets or rows_by_sheet))}" or another to the schema\'s [dialect]'
+        )
+    return sheets[0]
 
 
 def sheet_choice_hint(name: str, diagnostics: DataDiagnostics) -> str:
@@ -119,4 +147,6 @@ def _format_cell(cell: object) -> str:
         return str(int(cell))
     if isinstance(cell, datetime.datetime) and cell.time() == datetime.time():
         return cell.date().isoformat()
+    if isinstance(cell, datetime.timedelta):
+        return cell_text(cell)
     return cell.isoformat() if isinstance(cell, datetime.date | datetime.time) else str(cell)

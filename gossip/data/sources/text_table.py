@@ -11,7 +11,7 @@ import heapq
 import io
 import re
 from collections.abc import Iterable, Sequence
-from itertools import chain, islice, pairwise
+from itertools import chain, count, islice, pairwise
 
 from msgspec.structs import replace
 
@@ -23,15 +23,16 @@ from gossip.data.sources.dialects import (
     guess_separator,
     split_rows,
 )
+from gossip.data.sources.groups import group_ids
 from gossip.data.sources.json_table import json_records, refuse_sparse_table, rows_from_json, rows_from_records
 from gossip.data.sources.labels import normalise_title
 from gossip.data.sources.numerals import MISSING, is_number
-from gossip.data.sources.schema import MIXED_ENCODING, Dialect, Schema
+from gossip.data.sources.schema import INFER, MIXED_ENCODING, Dialect, ReadOptions, Schema
 from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS, SPREADSHEET_MAGIC, read_spreadsheet
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.data.sources.stability import UnstableGuessError, refuse_unstable
-from gossip.data.sources.table import Table, unique_titles
+from gossip.data.sources.table import Table, find_title, split_named_compounds, unique_titles
 from gossip.data.sources.trees import find_decompressor, read_at_most
 from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError, cause
@@ -45,6 +46,7 @@ INTERNED_CELLS_MAX = 50_000  # interning stops after this many distinct cell str
 WIDTH_RATIO_MAX = 1_000  # reject a row this many times wider than all others, since padding them would be slow
 DECOMPRESSED_BYTES_MAX = 1 << 30  # the maximum size of a table after decompression, in bytes
 RECURRING_SHARE = 0.8  # the first row is data if this share of its cells recurs in their columns
+UNNAMED_COLUMN = re.compile(r"column (\d{1,4})")  # the title of a column whose header cell is empty
 
 Rows = list[list[str]]
 
@@ -70,8 +72,8 @@ def read_table(
     malformed: list[str] = []
     records: Iterable[Sequence[str]]
     if dialect.format == "spreadsheet":
-        # The result is (sheet name, rows).
-        records = read_spreadsheet(data, name, diagnostics, schema.column_with("label"), dialect.sheet)[1]
+        is_header = (lambda row: not _count_absent_columns(row, schema)) if is_private else None
+        _, records = read_spreadsheet(data, name, diagnostics, schema.column_with("label"), dialect.sheet, is_header)
     elif dialect.format in ("json", "jsonl"):
         text = decode_table(data, dialect.encoding)
         objects = json_records(text, name, by_line=dialect.format == "jsonl")
@@ -87,6 +89,8 @@ def read_table(
         records = split_rows(decode_table(data, dialect.encoding), dialect, malformed)
     rows = _strip_rows(records, name)
     if dialect.header and rows:
+        if is_private and dialect.format == "spreadsheet":
+            rows = _below_header(rows, schema)
         header_index = _header_index(rows, schema)
         # In a space-separated file, the header may be a comment line whose first cell is "#".
         titles = (
@@ -106,13 +110,31 @@ def read_table(
 
 def _header_index(rows: Rows, schema: Schema) -> int:
     """Find the first row that names the most of the schema's used columns. Captions and comments may precede it."""
+    absent_counts = []
+    for row in rows[:SNIFFED_ROWS]:
+        absent_counts.append(_count_absent_columns(row, schema))
+        if not absent_counts[-1]:
+            break
+    return absent_counts.index(min(absent_counts))
+
+
+def _count_absent_columns(row: Sequence[str], schema: Schema) -> int:
+    """Count the schema's used columns that a header lacks. Unnamed columns count only if no column has a name."""
     used = [title for title, field in schema.columns.items() if field.role != "ignore"]
-    wanted = {normalise_title(title).rstrip("0123456789") for title in used}  # the header "bp" matches "bp 1"
-    matches = [
-        len(wanted & {normalise_title(title).rstrip("0123456789") for title in unique_titles(row)})
-        for row in rows[:SNIFFED_ROWS]
-    ]
-    return matches.index(max(matches))
+    named = [title for title in used if not UNNAMED_COLUMN.fullmatch(title)] or used
+    titles = split_named_compounds(dict.fromkeys(unique_titles(row), ()), named)
+    normalised_titles = set(map(normalise_title, titles))
+    return sum(normalise_title(title) not in normalised_titles for title in named)
+
+
+def _below_header(rows: Rows, schema: Schema) -> Rows:
+    """Cut a sheet to its header and the cells below it, so that a cell beside the table shifts no column."""
+    rows = rows[_header_index(rows, schema) :]
+    unnamed = {int(match[1]) for title in schema.columns if (match := UNNAMED_COLUMN.fullmatch(title))}
+    leading_unnamed = next(position for position in count() if position + 1 not in unnamed)
+    begin = max(0, next(index for index, title in enumerate(rows[0]) if title) - leading_unnamed)
+    width = max([_trimmed_length(rows[0]) - begin, *unnamed])
+    return [_with_width(row[begin:], width) for row in rows]
 
 
 def guess_header(rows: Rows, dialect: Dialect = Dialect(), label: str = "") -> Table:  # noqa: B008 - immutable
@@ -152,7 +174,7 @@ def read_rows(data: bytes, name: str, diagnostics: DataDiagnostics, column: str 
 
 
 def guess_rows(
-    data: bytes, name: str, diagnostics: DataDiagnostics, column: str = "", *, is_private: bool = False
+    data: bytes, name: str, diagnostics: DataDiagnostics, column: str = "", options: ReadOptions = INFER
 ) -> tuple[Rows, Dialect]:
     """Read a file whose dialect is unknown.
 
@@ -161,7 +183,7 @@ def guess_rows(
         name: Its name.
         diagnostics: Receives warnings about skipped rows and sheets, and about a guessed encoding.
         column: A title by which to choose among a spreadsheet's sheets.
-        is_private: Whether to raise an error if a single row determines the dialect or the number of columns.
+        options: For private data, no single row or group may determine the dialect or the number of columns.
 
     Returns:
         The non-empty rows and the dialect. The rows include the header, have equal lengths, and have stripped cells.
@@ -176,15 +198,13 @@ def guess_rows(
         sheet, records = read_spreadsheet(data, name, diagnostics, column)
         dialect = Dialect(format="spreadsheet", sheet=sheet)
     else:
-        dialect, records = _guess_dialect_and_split(data, name, malformed, is_private)
+        dialect, records = _guess_dialect_and_split(data, name, malformed, options.is_private)
     if dialect.encoding == MIXED_ENCODING:
         diagnostics.add("not saved as UTF-8, so accents were guessed: if they look wrong, save it as UTF-8", name)
     rows = _strip_rows(records, name)
     diagnostics.add_row_warning(MALFORMED_LINES_HEADING.format(name), malformed, len(rows) + len(malformed))
-    if is_private and len(rows) > 2:
-        longest, second = heapq.nlargest(2, range(len(rows)), key=lambda index: len(rows[index]))
-        if longest and _trimmed_length(rows[longest]) > len(rows[second]):
-            raise UnstableGuessError(f"{name}: line {longest + 1}", "the number of columns")
+    if options.is_private and len(rows) > 2:
+        _refuse_unstable_width(rows, name, options.group if options.has_explicit_group else "")
     widths = [_trimmed_length(row) for row in rows]
     width = max(widths, default=0)  # without the empty columns that a separator at each line's end makes
     if not width:
@@ -198,14 +218,27 @@ def guess_rows(
     return [_with_width(row, width) for row in rows], dialect
 
 
+def _refuse_unstable_width(rows: Rows, name: str, group: str) -> None:
+    """Raise UnstableGuessError if one row, or one group of the column `group`, has more cells than all others."""
+    headers = (row for row in rows[:HEADER_SEARCH_ROWS] if group)
+    column = next((row.index(title) for row in headers if (title := find_title(group, row))), None)
+    groups = group_ids([row[column] if column is not None and column < len(row) else "" for row in rows])
+    longest = max(range(len(rows)), key=lambda index: len(rows[index]))
+    others = (row for n, row in enumerate(rows) if n != longest and not (groups[n] and groups[n] == groups[longest]))
+    if longest and _trimmed_length(rows[longest]) > max(map(len, others), default=0):
+        sample = f"{group} {groups[longest]}" if groups[longest] else f"line {longest + 1}"
+        raise UnstableGuessError(f"{name}: {sample}", "the number of columns")
+
+
 def _guess_dialect_and_split(
     data: bytes, name: str, malformed: list[str], is_private: bool
 ) -> tuple[Dialect, Iterable[Sequence[str]]]:
     encoding = guess_encoding(data)
     text = decode_table(data, encoding)
     if name.lower().endswith((".jsonl", ".ndjson", ".json")) or text.lstrip()[:1] in ("{", "["):
+        rows = rows_from_json(text, name, is_private=is_private)
         is_json_lines = re.match(r"\s*\{.*\}\s*\n\s*\{", text)
-        return Dialect(format="jsonl" if is_json_lines else "json", encoding=encoding), rows_from_json(text, name)
+        return Dialect(format="jsonl" if is_json_lines else "json", encoding=encoding), rows
     try:
         dialect, text = guess_dialect(text)
     except csv.Error as error:

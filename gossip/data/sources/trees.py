@@ -16,7 +16,7 @@ import tarfile
 import tempfile
 import zipfile
 from abc import ABC, abstractmethod
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from pathlib import Path, PurePosixPath
@@ -39,7 +39,11 @@ NAME_CHARS_MAX = 1_024
 FOLDER_DEPTH_MAX = 64
 COMPRESSION_RATIO_MAX = 100  # guards against decompression bombs; pictures compress by a few percent, text tenfold
 # Maps the magic bytes of a compressed file to the function that opens it.
-UNPACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
+UNPACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {
+    b"\x1f\x8b": gzip.open,
+    b"\xfd7zXZ": lzma.open,
+    **{b"BZh%d" % level: bz2.open for level in range(1, 10)},  # a table's first cell may begin with BZh
+}
 
 
 class Tree(ABC):
@@ -121,8 +125,8 @@ def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
 
     Args:
         path: The folder or archive.
-        with_archives: Always include nested archives, so that adding one picture cannot change which files are read.
-            Differential privacy requires this.
+        with_archives: Always include nested archives, so that adding one picture cannot change which files are read,
+            or what they are called. Differential privacy requires this.
 
     Raises:
         DataError: If an archive is unsupported, damaged or too large, or there are too many files.
@@ -132,7 +136,7 @@ def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
     if not archives or (not with_archives and len(archives) <= len(tree.pictures)):
         return tree
     if isinstance(tree, FolderTree):
-        return JoinedTree(tree, {name: _open_archive(tree.paths[name]) for name in archives})
+        return JoinedTree(tree, {name: _open_archive(tree.paths[name]) for name in archives}, with_archives)
     sizes = [tree.sizes[name] for name in archives]
     if max(sizes) > FILE_BYTES_MAX or sum(sizes) > COMPRESSION_RATIO_MAX * path.stat().st_size:
         raise DataError(f"{path}: holds large archives, such as {archives[0]}; unpack it first")
@@ -144,7 +148,7 @@ def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
             inner[name] = _open_archive(path / name, file)
         except (DataError, OSError) as error:
             raise DataError(f"{path}: the nested archive {name} cannot be opened; unpack it first") from error
-    return JoinedTree(tree, inner)
+    return JoinedTree(tree, inner, with_archives)
 
 
 def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
@@ -231,12 +235,10 @@ class ZipTree(Tree):
         self._archive = zipfile.ZipFile(file)
         members = self._archive.infolist()
         _refuse_too_many(len(members), path)
-        raw_names = [member.filename.encode("cp437") for member in members if has_unknown_encoding(member)]
-        is_utf_8 = all(map(_is_utf_8, raw_names))  # macOS writes UTF-8 names without setting the flag
         self._members: dict[str, zipfile.ZipInfo] = {}
         for member in members:
             name = member.filename
-            if is_utf_8 and has_unknown_encoding(member):
+            if has_unknown_encoding(member) and _is_utf_8(name.encode("cp437")):  # macOS does not set the UTF-8 flag
                 name = name.encode("cp437").decode()
             name = name if "/" in name else name.replace("\\", "/")
             if name.endswith("/"):
@@ -299,8 +301,14 @@ class JoinedTree(Tree):
     WebDataset shards, they are prefixed with the archive's name.
     """
 
-    def __init__(self, outer: Tree, parts: Mapping[str, Tree]) -> None:
-        """Merge `outer` with its nested archives. `parts` maps each archive's name to that archive's tree."""
+    def __init__(self, outer: Tree, parts: Mapping[str, Tree], renames_singly: bool = False) -> None:
+        """Merge `outer` with its nested archives.
+
+        Args:
+            outer: The folder or archive that holds them.
+            parts: Each archive's tree, by its name.
+            renames_singly: Whether to prefix only the names that collide, and not all names of their archive.
+        """
         super().__init__()
         self._locations: dict[str, tuple[Tree, str, str]] = {}  # name -> its tree, its name there, and its archive
         self._outer = outer
@@ -308,13 +316,20 @@ class JoinedTree(Tree):
         # For a picture data set, keep the outer files too, such as a labels.csv beside images.zip.
         if outer.pictures or any(tree.pictures for tree in parts.values()):
             self._locations = {self._add(n, outer.sizes[n]): (outer, n, "") for n in outer.names if n not in parts}
+        folders = {archive: _extraction_folder(archive) for archive in parts}
+        name_counts = Counter(str(folders[archive] / name) for archive, tree in parts.items() for name in tree.names)
+        name_counts.update(self._locations.keys())
         for archive, tree in parts.items():
             self.skipped += [(f"{archive}/{name}", reason) for name, reason in tree.skipped]
             path = PurePosixPath(archive)
-            stem = path.name.partition(".")[0]
-            folder = path.with_name(stem) if is_held_out_path(stem) is not None else path.parent
+            folder = folders[archive]
             inner_names = {str(folder / name): name for name in tree.names}
-            for prefix in (stem, path.name):
+            if renames_singly:
+                inner_names = {
+                    new if name_counts[new] == 1 else str(folder / _prefix_file_name(name, path.name)): name
+                    for new, name in inner_names.items()
+                }
+            for prefix in () if renames_singly else (path.name.partition(".")[0], path.name):
                 if not inner_names.keys().isdisjoint(self._locations):
                     inner_names = {str(folder / _prefix_file_name(name, prefix)): name for name in tree.names}
             self._locations |= {
@@ -332,6 +347,12 @@ class JoinedTree(Tree):
     def path_including_archive(self, name: str) -> str:
         _, inner, archive = self._locations[name]
         return posixpath.join(archive, inner)
+
+
+def _extraction_folder(archive: str) -> PurePosixPath:
+    path = PurePosixPath(archive)
+    stem = path.name.partition(".")[0]
+    return path.with_name(stem) if is_held_out_path(stem) is not None else path.parent
 
 
 def _prefix_file_name(name: str, prefix: str) -> PurePosixPath:
