@@ -27,6 +27,7 @@ from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.loop.arguments import check_scaling, loop_experiment
 from gossip.loop.downloads import Progress
 from gossip.loop.fingerprint import Fingerprint
+from gossip.loop.idle_watch import IdleWatch
 from gossip.loop.means import Waits, wait_for
 from gossip.loop.node import BackgroundNode, LoopOptions, ModelMismatchError
 from gossip.loop.resuming import find_resumable_member
@@ -50,7 +51,6 @@ FINGERPRINT_SOURCES_MAX = 3  # the maximum number of members that are asked for 
 STEP_COUNT_TIMEOUT_S = 1.0  # timeout for the node to count the loop's last steps
 STEP_COUNT_WAIT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it
 LOSS_EVERY_S = 1.0  # minimum interval between reads of the loss tensor, because a read may wait for a GPU
-IDLE_POLLS_MAX = 1_000  # reads of `is_over` without a step, after which the loop counts as stuck
 LAYOUT_WAIT_S = 60.0  # warn if a peer has not adopted the unfrozen parameters after this long
 # Timeouts of `wait_for_end`.
 CUT_OFF_S = 60.0  # how long to wait after all connections are lost
@@ -123,7 +123,7 @@ class LoopMember:
         self._next_loss_at = 0.0
         self._pid = os.getpid()
         self._thread = threading.get_ident()
-        self._polls_since_step = 0
+        self._idle_watch = IdleWatch()
         self._is_alone = False
         self._has_compared_fingerprints = False
         self._found_data_size = UNKNOWN_SIZE
@@ -386,18 +386,15 @@ class LoopMember:
         """Whether the swarm has made its steps, or its owner has ended the run.
 
         Raises:
-            GossipError: If the node has failed, or the loop keeps reading this property without making a step.
+            GossipError: If the node has failed.
         """
         self._raise_failure()
         self._serve_downloads()
-        self._polls_since_step += 1
-        if self._polls_since_step > IDLE_POLLS_MAX:
-            raise GossipError(
-                f"the loop has asked {IDLE_POLLS_MAX:,} times whether the run is over, and has made no step: is this "
-                "member's part of the data smaller than a batch? If its steps replay a CUDA graph, call swarm.step() "
-                "after each replay"
-            )
-        return self._node.is_over or self._node.has_ended.is_set()
+        if self._node.is_over or self._node.has_ended.is_set():
+            return True
+        if notice := self._idle_watch.on_poll(time.perf_counter()):
+            self._node.notify(notice)
+        return False
 
     def step(self) -> None:
         """Count an optimizer step, and apply peers' updates. Blocks only while the run is paused.
@@ -409,7 +406,7 @@ class LoopMember:
             raise GossipError(
                 "this process is a fork of the one that joined the swarm; join in the process that trains"
             )
-        self._polls_since_step = 0
+        self._idle_watch.on_step()
         self._thread = threading.get_ident()
         if not self._node.is_over:
             self._sync.on_step()
@@ -431,7 +428,7 @@ class LoopMember:
 
     def count(self) -> None:
         """Count a step without syncing the model. Call `catch_up` to sync it."""
-        self._polls_since_step = 0
+        self._idle_watch.on_step()
         self._sync.count()
 
     def catch_up(self, patience_s: float) -> None:

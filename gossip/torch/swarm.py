@@ -36,6 +36,7 @@ from gossip.torch.optimizers import (
 )
 from gossip.torch.overwrites import DownloadGuard
 from gossip.torch.parameters import user_model
+from gossip.torch.pickling import UnsavedHook
 from gossip.torch.privacy import Privacy
 from gossip.torch.rendezvous import find_process_group
 from gossip.torch.renormalisation import Renormalisation
@@ -111,7 +112,8 @@ def hook_steps(
 
 
 def _warn_on_load_state_dict(model: nn.Module, incompatible_keys: Any) -> None:
-    swarm = _active_swarms[model]() if model in _active_swarms else None  # a copy of the model has this hook too
+    # Modules that version 0.6.0 pickled inside a swarm have this hook, and refer to it by name.
+    swarm = _active_swarms[model]() if model in _active_swarms else None
     if swarm is not None and len(swarm.keys) > 1:
         warnings.warn(
             "load_state_dict inside a swarm changes the weights that are averaged with peers: the other members' "
@@ -212,7 +214,8 @@ class Swarm(LoopMember):
             self._hooks.enter_context(add_progress_to_state_dicts(optimizers[0], self.saved))
             if not isinstance(model, jit.ScriptModule):  # TorchScript modules do not support hooks
                 self._hooks.callback(watch_inputs(model, self._on_inputs))
-                self._hooks.enter_context(model.register_load_state_dict_post_hook(_warn_on_load_state_dict))
+                load_hook = model.register_load_state_dict_post_hook(_warn_on_load_state_dict)
+                self._hooks.enter_context(UnsavedHook(load_hook))
             on_failure.pop_all()
         _active_swarms[model] = weakref.ref(self)
 
@@ -246,9 +249,7 @@ class Swarm(LoopMember):
             self._next_comparison_at = 0.0
 
     def _on_batch(self) -> None:
-        # `is_over` raises an error if it is read too often without a step, since the loop then seems stuck. One Opacus
-        # step may accumulate thousands of batches, so each batch resets that count too.
-        self._polls_since_step = 0
+        self._idle_watch.on_step()  # one Opacus step may accumulate thousands of batches
 
     def step(self) -> None:
         """Count a step that gossip cannot see, such as the replay of a CUDA graph. Waits only while the run is paused.

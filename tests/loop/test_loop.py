@@ -524,12 +524,20 @@ def test_nan_weights_raise_error(tmp_path: Path) -> None:
                 time.sleep(0.001)
 
 
-def test_polling_is_over_without_steps_raises_error(tmp_path: Path) -> None:
-    """A loop polls without stepping if its shard is smaller than a batch, so that every epoch is empty."""
-    with pytest.raises(GossipError, match="made no step"):  # noqa: SIM117 - leaving may raise it
-        with LoopMember(model(Weights()), options(tmp_path / "a"), 10_000, "numbers") as member:
-            while not member.is_over:
-                pass
+def test_polling_is_over_without_steps_gets_a_notice_and_no_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The loop may be filling a replay memory. Or its shard is smaller than a batch, so that every epoch is empty."""
+    monkeypatch.setattr("gossip.loop.idle_watch.FIRST_NOTICE_S", 0.0)
+    notices: list[str] = []
+    with LoopMember(model(Weights()), options(tmp_path / "a", on_notice=notices.append), 10_000, "numbers") as member:
+        for _ in range(3):
+            assert not any(member.is_over for _ in range(900))
+            member.step()
+        assert not any("made no step" in notice for notice in notices)
+        assert not any(member.is_over for _ in range(5000))
+        assert any("made no step" in notice for notice in notices)
+        member.step()
 
 
 @pytest.mark.posix("fork")
