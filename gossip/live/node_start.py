@@ -193,7 +193,7 @@ class LiveNode:
             ticket: The ticket to join with, if any.
             secret: The shared secret from --secret, if any.
             has_state: Whether a restarted node has its model even without a checkpoint.
-            say: Receives messages for the user about the router and the meeting points.
+            say: Receives messages for the user about sleep, the router and the meeting points.
 
         Raises:
             NetworkError: If the swarm cannot be joined.
@@ -203,6 +203,8 @@ class LiveNode:
         timeout_s = FIRST_NODE_TIMEOUT_S if secret else self._options.join_within_s
         known_addresses = [address for address, _ in ticket.seeds] if ticket else []
         known_addresses += [seed.address for seed in previous_run.swarm.seeds] if previous_run else []
+        if sleep_warning := self.wake_lock.warning():
+            say(sleep_warning)
         self._router.open(known_addresses, say, founds_swarm=previous_run is None and ticket is None)
         if previous_run is None:
             entry = start_or_join(self.transport, experiment, ticket, secret, self._options.swarm_key, timeout_s)

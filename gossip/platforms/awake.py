@@ -35,7 +35,7 @@ GNOME_NO_WINDOW, GNOME_SUSPEND_FLAG = 0, 4
 def inhibit_sleep() -> AbstractContextManager[None]:
     """Return a context in which this machine stays awake. Entering it may block, or raise OSError."""
     if sys.platform == "win32":
-        return windows.inhibit_sleep()
+        return windows.inhibit_sleep(REASON)
     return inhibit_macos_sleep() if sys.platform == "darwin" else inhibit_desktop_sleep()
 
 
@@ -50,6 +50,15 @@ class WakeLock:
         self._is_enabled = os.environ.get("GOSSIP_KEEP_AWAKE", "").strip() != "0"
         self._released: threading.Event | None = None  # None unless the lock is held
 
+    def warning(self) -> str:
+        """Return a line for the user if this machine is known to sleep in spite of the lock, or else ""."""
+        if not (self._is_enabled and _is_on_battery_with_modern_standby()):
+            return ""
+        return (
+            "on battery, Windows puts this machine to sleep even while it trains. Plug it in, or set the screen and "
+            "sleep timeouts to Never"
+        )
+
     def set_held(self, is_held: bool) -> None:
         """Acquire or release the lock. Repeating a call has no effect."""
         if is_held and self._is_enabled and self._released is None:
@@ -63,6 +72,15 @@ class WakeLock:
     def _hold(self, released: threading.Event) -> None:
         with contextlib.suppress(OSError), self._inhibit():  # failure is normal: servers have no desktop to ask
             released.wait()
+
+
+def _is_on_battery_with_modern_standby() -> bool:
+    """Windows then ends all requests to stay awake five minutes after the sleep timeout; see PowerSetRequest."""
+    if sys.platform == "win32" and windows.has_modern_standby():
+        import psutil
+
+        return (battery := psutil.sensors_battery()) is not None and battery.power_plugged is False
+    return False
 
 
 @contextlib.contextmanager

@@ -87,12 +87,23 @@ def available_cores(root: Path = ROOT) -> int:
     return max(1, min([cores, *(int(quota + 0.5) for quota in _cpu_quotas(root))]))
 
 
-def training_cores() -> int:
-    """Return the number of cores to train on, excluding Apple's slow efficiency cores.
+def training_cores(root: Path = ROOT) -> int:
+    """Return the number of cores to train on, excluding slow ones on macOS and Linux.
 
     Each thread computes an equal part of a step, so a thread on a slow core would hold up all other threads.
     """
-    return max(1, available_cores() - _efficiency_cores())
+    cores = available_cores(root)
+    # So n threads are n times as fast as the slowest of the n fastest cores. Many slow cores can beat a few fast ones.
+    if capacities := _core_capacities(root)[:cores]:
+        return max((count * capacity, count) for count, capacity in enumerate(capacities, 1))[1]
+    return max(1, cores - _efficiency_cores())
+
+
+def _core_capacities(root: Path) -> list[int]:
+    """Return the relative speeds of the cores that this process may use, fastest first, if Linux states them all."""
+    cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else ()
+    texts = [_read_text(root / f"sys/devices/system/cpu/cpu{core}/cpu_capacity").strip() for core in cores]
+    return sorted(map(int, texts), reverse=True) if all(map(str.isdigit, texts)) else []
 
 
 @functools.cache

@@ -23,7 +23,14 @@ from typing import Any
 
 _library = functools.cache(lambda name: ctypes.WinDLL(name, use_last_error=True))
 _kernel, _security = _library("kernel32"), _library("advapi32")
-for _name in ("CreateFileW", "CreateEventW", "OpenEventW", "CreateJobObjectW", "GetCurrentProcess"):
+for _name in (
+    "CreateFileW",
+    "CreateEventW",
+    "OpenEventW",
+    "CreateJobObjectW",
+    "GetCurrentProcess",
+    "PowerCreateRequest",
+):
     getattr(_kernel, _name).restype = HANDLE
 
 
@@ -213,13 +220,38 @@ def seconds_since_input() -> float | None:
 
 
 ES_CONTINUOUS, ES_SYSTEM_REQUIRED = 0x80000000, 1
+POWER_REQUEST_CONTEXT_SIMPLE_STRING, POWER_REQUEST_EXECUTION_REQUIRED = 1, 3
+
+
+class _ReasonContext(ctypes.Structure):
+    _fields_ = (("version", DWORD), ("flags", DWORD), ("reason", LPWSTR), ("rest_of_union", DWORD * 4))
 
 
 @contextlib.contextmanager
-def inhibit_sleep() -> Iterator[None]:
+def inhibit_sleep(reason: str) -> Iterator[None]:
     """Prevent idle sleep. The request belongs to the calling thread, which must also leave the context."""
     _check_result(_kernel.SetThreadExecutionState(DWORD(ES_CONTINUOUS | ES_SYSTEM_REQUIRED)))
+    with contextlib.ExitStack() as requests:
+        requests.callback(_kernel.SetThreadExecutionState, DWORD(ES_CONTINUOUS))
+        with contextlib.suppress(OSError):  # the first request still helps
+            requests.enter_context(require_execution(reason))
+        yield
+
+
+@contextlib.contextmanager
+def require_execution(reason: str) -> Iterator[None]:
+    """Keep this process running in Modern Standby, which pauses desktop programs once the screen is off."""
+    context = _ReasonContext(0, POWER_REQUEST_CONTEXT_SIMPLE_STRING, reason)
+    request = _check_result(_kernel.PowerCreateRequest(byref(context)))
     try:
+        _check_result(_kernel.PowerSetRequest(HANDLE(request), POWER_REQUEST_EXECUTION_REQUIRED))
         yield
     finally:
-        _kernel.SetThreadExecutionState(DWORD(ES_CONTINUOUS))
+        _kernel.PowerClearRequest(HANDLE(request), POWER_REQUEST_EXECUTION_REQUIRED)
+        close(request)
+
+
+def has_modern_standby() -> bool:
+    capabilities = (ctypes.c_ubyte * 128)()  # room for SYSTEM_POWER_CAPABILITIES, whose byte 20 is AoAc
+    succeeded = _library("powrprof").GetPwrCapabilities(capabilities) & 0xFF  # it returns a single byte
+    return bool(succeeded and capabilities[20])

@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -131,3 +132,21 @@ def test_windows_keeps_system_awake_but_lets_display_sleep() -> None:
     with awake.inhibit_sleep():
         assert swap_state(0x80000001) == 0x80000001  # ES_CONTINUOUS | ES_SYSTEM_REQUIRED
     assert swap_state(0x80000000) == 0x80000000  # ES_CONTINUOUS alone: the request was withdrawn
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
+def test_windows_accepts_the_calls_for_modern_standby() -> None:
+    with awake.windows.require_execution(awake.REASON):
+        assert awake.windows.has_modern_standby() in (False, True)
+
+
+@pytest.mark.parametrize("has_modern_standby", [False, True])
+@pytest.mark.parametrize("is_plugged", [False, True, None])
+def test_only_modern_standby_on_battery_gets_a_warning(
+    has_modern_standby: bool, is_plugged: bool | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    windows = SimpleNamespace(has_modern_standby=lambda: has_modern_standby)
+    monkeypatch.setattr(awake, "sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr(awake, "windows", windows, raising=False)
+    monkeypatch.setattr(psutil, "sensors_battery", lambda: SimpleNamespace(power_plugged=is_plugged))
+    assert ("Plug it in" in awake.WakeLock().warning()) == (has_modern_standby and is_plugged is False)

@@ -40,7 +40,8 @@ def test_efficiency_cores_get_no_threads(
     ]
     monkeypatch.setattr(limits, "sys", SimpleNamespace(platform="darwin"))
     monkeypatch.setattr(limits, "SYSCTL", ("echo", "\n".join(lines)))
-    monkeypatch.setattr(limits, "available_cores", lambda: 15)
+    monkeypatch.setattr(limits, "available_cores", lambda root: 15)
+    monkeypatch.setattr(limits, "_core_capacities", lambda root: [])
     monkeypatch.setattr(limits, "_efficiency_cores", limits._efficiency_cores.__wrapped__)
     cores = limits.CoreAllocator("auto", "no-such-node")
     assert cores.threads() == cores.max_threads() == expected
