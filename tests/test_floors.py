@@ -1,7 +1,7 @@
 """Installs the minimum supported dependency versions, and checks that training and the web dashboard work.
 
-PyTorch is left out because it is too large to install here. Its minimum version, 2.3, is the first to support NumPy 2,
-and was checked separately with tests/torch.
+PyTorch is left out because it is too large to install here. Its minimum version, 2.6, was checked separately with
+tests/torch.
 
 Another version of Numba has to compile all kernels again. So make check keeps the installed Numba and its compiled
 kernels, and make soak tries the oldest one too.

@@ -72,7 +72,8 @@ class Moments(NamedTuple):
             return stored.dequantize().float()
         levels = self.state[f"qmap{moment_index + 1}"]  # bitsandbytes's format
         scales = self.state[f"absmax{moment_index + 1}"]
-        blocks = _pad_to_rows(levels[stored.int()], len(scales)) * scales[:, None]
+        # A paged optimizer's codes are a CPU tensor, while its levels and scales are on the GPU.
+        blocks = _pad_to_rows(levels[stored.to(levels.device).int()], len(scales)) * scales[:, None]
         return blocks.view(-1)[: stored.numel()].view(stored.shape)
 
 

@@ -48,7 +48,7 @@ class Part(NamedTuple):
                 out[span].view(view.shape).copy_(view)
         elif not tensor.is_contiguous():
             out.copy_(tensor[self._coordinates(tensor)])
-        elif out.dtype == tensor.dtype:
+        elif out.dtype == tensor.dtype and out.device.type != "mps":  # before macOS 15, `out=` may not reach a view
             torch.index_select(self._as_blocks(tensor), 0, self.rows, out=out.view(-1, BLOCK))
         else:
             out.copy_(self._as_blocks(tensor).index_select(0, self.rows).view(-1))

@@ -191,7 +191,8 @@ def _allow_numpy_types() -> AbstractContextManager[Any]:
         return contextlib.nullcontext()
     allowed: list[Any] = [np.ndarray, np.dtype, *{type(np.dtype(kind)) for kind in "?bBhHiIlLqQefd"}]
     allowed += [np.float64(0).__reduce__()[0], np.zeros(1).__reduce__()[0]]
-    return torch.serialization.safe_globals(allowed)
+    # The context removes its entries on exit, even those that the user had allowed before.
+    return torch.serialization.safe_globals(list({*allowed} - {*torch.serialization.get_safe_globals()}))
 
 
 def _member_file(file: Path) -> Path:

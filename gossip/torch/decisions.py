@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from gossip.errors import SpecError
 from gossip.loop.decisions import Decisions, Plateau
 from gossip.loop.member import LoopMember
+from gossip.torch.pickling import reduce_to_class
 
 _plateaus: weakref.WeakKeyDictionary[Any, _SchedulerPlateau] = weakref.WeakKeyDictionary()
 
@@ -51,6 +52,7 @@ class _SchedulerPlateau(Plateau):
         methods = {
             "step": lambda scheduler, *args, **kwargs: _plateaus[scheduler].step(*args, **kwargs),
             "_reduce_lr": lambda scheduler, epoch: _plateaus[scheduler].on_plateau(),
+            "__reduce_ex__": lambda scheduler, protocol: reduce_to_class(self._class, scheduler),
         }
         _plateaus[self._scheduler] = self
         self._scheduler.__class__ = type(self._class.__name__, (self._class,), methods)

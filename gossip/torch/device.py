@@ -86,7 +86,9 @@ class TorchModel:
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
         result = np.zeros((end - first, SKETCH_SIZE + 1 if with_squares else SKETCH_SIZE), np.float32)
         tensor_indices = np.flatnonzero((self._ends > first * BLOCK) & (self._starts < end * BLOCK)).tolist()
-        for index, device in enumerate(dict.fromkeys(self._values(i).device for i in tensor_indices)):
+        lookups = (self._values, self._squares) if with_squares else (self._values,)  # paged moments are on the CPU
+        tensors = [tensor for lookup in lookups for i in tensor_indices if (tensor := lookup(i)) is not None]
+        for index, device in enumerate(dict.fromkeys(tensor.device for tensor in tensors)):
             if index:  # sketches are linear, so the partial sketches from several devices can be summed
                 result += self._sketch_on_device(device, first, np.empty_like(result))
             else:
@@ -210,11 +212,11 @@ class TorchModel:
                 rows = scratch[: len(target) - row]
                 self._read_on_device(device, first + begin + row, rows.view(-1), self._values)
                 # Avoid a matrix product: with TensorFloat-32, its rounding error would exceed the small parameter
-                # changes that the sketch has to measure.
-                torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + PART_BLOCKS_MAX, :SKETCH_SIZE])
+                # changes that the sketch has to measure. Avoid `out=`: before macOS 15, it may not reach a view.
+                sums[row : row + PART_BLOCKS_MAX, :SKETCH_SIZE].copy_(rows.mul_(self._signs(device)).sum(2))
                 if out.shape[1] > SKETCH_SIZE:
                     self._read_on_device(device, first + begin + row, rows.view(-1), self._squares)
-                    torch.sum(rows.view(-1, BLOCK), 1, out=sums[row : row + PART_BLOCKS_MAX, SKETCH_SIZE])
+                    sums[row : row + PART_BLOCKS_MAX, SKETCH_SIZE].copy_(rows.view(-1, BLOCK).sum(1))
             if begin + DEVICE_SKETCHES_MAX < len(out):  # the last, blocking download also completes this copy
                 torch.from_numpy(target).copy_(sums, non_blocking=True)
             else:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 
 import numpy as np
 import torch
@@ -56,9 +56,8 @@ def frozen_tensors(model: torch.nn.Module) -> dict[str, FrozenTensor]:
 def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
     """Describe how a tensor is stored, and sketch its values in a single pass."""
     storage = storage_name(tensor)
-    device = tensor.device.type
     segments_max = SEGMENTS_MAX if storage == FLOAT_STORAGE else QUANTIZED_SEGMENTS_MAX
-    with torch.autocast(device, enabled=False) if torch.amp.is_autocast_available(device) else nullcontext():
+    with _without_autocast(tensor.device):
         rows = [_sketch(segment) for part in stored_tensors(tensor) for segment in _segments(part, segments_max)]
     return FrozenTensor(storage, b"".join(row.cpu().numpy().astype("<f4").tobytes() for row in rows))
 
@@ -70,6 +69,13 @@ def storage_name(tensor: torch.Tensor) -> str:
     if type(tensor) in (torch.Tensor, torch.nn.Parameter):
         return str(tensor.dtype).removeprefix("torch.")
     return f"{type(tensor).__name__} {getattr(tensor, 'quant_type', '')}".strip()
+
+
+def _without_autocast(device: torch.device) -> AbstractContextManager[None]:
+    try:
+        return torch.autocast(device.type, enabled=False)
+    except RuntimeError:  # this device has no autocast; PyTorch 2.3 cannot be asked in advance
+        return nullcontext()
 
 
 def _segments(tensor: torch.Tensor, segments_max: int) -> tuple[torch.Tensor, ...]:

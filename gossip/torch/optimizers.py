@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from gossip.errors import SpecError
 from gossip.mixing.second_moments import lower_bound_factor
+from gossip.torch.pickling import UnsavedHook
 
 Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
 
@@ -105,8 +106,8 @@ def call_after_each_step(optimizer: Optimizer, call: Callable[[], None]) -> Exit
 
     hooks = ExitStack()
     untraced = torch.compiler.disable  # tracing the hooks would cause warnings
-    hooks.enter_context(stepping_optimizer(optimizer).register_step_pre_hook(untraced(before)))
-    hooks.enter_context(stepping_optimizer(optimizer).register_step_post_hook(untraced(after)))
+    hooks.enter_context(UnsavedHook(stepping_optimizer(optimizer).register_step_pre_hook(untraced(before))))
+    hooks.enter_context(UnsavedHook(stepping_optimizer(optimizer).register_step_post_hook(untraced(after))))
     return hooks
 
 

@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from gossip.errors import SpecError
 from gossip.torch.optimizers import call_after_each_step, parameter_owners, stepping_optimizer
 from gossip.torch.parameters import RUNNING_STATISTIC_NAMES
+from gossip.torch.pickling import UnsavedHook
 from gossip.util.atomic_files import write_atomically
 
 STEP_COUNT_FILE = "private.steps"  # in the run folder
@@ -139,7 +140,8 @@ class Privacy:
         self._on_batch = on_batch
         self._spent_steps = dict.fromkeys(self._spent_steps, self._file.read(default=steps))
         for optimizer in self._spent_steps:
-            self._hooks.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
+            hook = optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step))
+            self._hooks.enter_context(UnsavedHook(hook))
             self._hooks.enter_context(
                 call_after_each_step(optimizer, partial(self._noised_optimizers.discard, optimizer))
             )
@@ -167,6 +169,31 @@ class Privacy:
 
     def _new_wrappers(self) -> dict[Any, Optimizer]:
         """Find new DPOptimizers through the garbage collector, because an optimizer has no reference to its wrapper."""
+        wrappers = self._find_wrappers()
+        marked = {
+            optimizer
+            for optimizer in self._spent_steps
+            if any(hasattr(parameter, "summed_grad") for parameter in parameter_owners([optimizer]))
+        }
+        if gc.get_freeze_count() and not marked.issubset(wrappers.values()):
+            # After `gc.freeze()`, the search skips all older objects. Freezing them again also freezes the newer ones,
+            # so collect the garbage among those first.
+            gc.collect()
+            gc.unfreeze()
+            try:
+                wrappers = self._find_wrappers()
+            finally:
+                gc.freeze()
+        self.uses_opacus |= bool(wrappers)
+        if wrappers and self._shared_buffers:
+            raise SpecError(
+                "shared_buffers would be sent without Opacus's noise; let all members join without shared_buffers"
+            )
+        return {
+            wrapper: optimizer for wrapper, optimizer in wrappers.items() if wrapper not in self._optimizers_by_wrapper
+        }
+
+    def _find_wrappers(self) -> dict[Any, Optimizer]:
         opacus = sys.modules.get("opacus.optimizers")
         classes = [opacus.DPOptimizer] if opacus else []
         for cls in classes:
@@ -177,19 +204,11 @@ class Privacy:
             for wrapper in gc.get_referrers(*classes)
             if type(wrapper) in classes and "step_hook" in vars(wrapper)
         ]
-        wrappers = {
+        return {
             wrapper: optimizer
             for wrapper in instances
             for optimizer in self._spent_steps
             if wrapper.param_groups is optimizer.param_groups
-        }
-        self.uses_opacus |= bool(wrappers)
-        if wrappers and self._shared_buffers:
-            raise SpecError(
-                "shared_buffers would be sent without Opacus's noise; let all members join without shared_buffers"
-            )
-        return {
-            wrapper: optimizer for wrapper, optimizer in wrappers.items() if wrapper not in self._optimizers_by_wrapper
         }
 
     def _watch(self, wrappers: dict[Any, Optimizer], start_text: str) -> None:
@@ -229,7 +248,7 @@ class Privacy:
         elif not has_secret_seed and not (wrapper.secure_mode and wrapper.generator is not None):
             self.warn(
                 "other members could work out the seed of Opacus's noise, and subtract the noise: call "
-                "gossip.torch.seed_secretly() after all other seeding and pass no noise_generator, or use secure_mode"
+                "gossip.torch.seed_secretly() after all other seeding and pass no noise_generator"
             )
         self._spent_steps[self._optimizers_by_wrapper[wrapper]] += 1
         self._file.record(self.spent)

@@ -52,6 +52,14 @@ def message_device(model: nn.Module, backend: str) -> torch.device | None:
     return device if "nccl" in backend and device.type != "cpu" else None
 
 
+def broadcast_tensor(tensor: torch.Tensor, source_rank: int, group: Any, device: torch.device | None) -> None:
+    """Broadcast in place. NCCL cannot send a CPU tensor, such as a paged moment, so that goes through `device`."""
+    staged = tensor.to(device) if device is not None and tensor.device.type == "cpu" else tensor
+    distributed.broadcast(staged, source_rank, group=group)
+    if staged is not tensor:
+        tensor.copy_(staged)
+
+
 class Ranks:
     """The result of `join` on each rank, with the same attributes and methods as `Swarm`."""
 
@@ -261,11 +269,12 @@ class Ranks:
             for tensors in filter(None, (model.tensors, model.momentum, model.second_moments)):
                 tensors.check()
                 changed += tensors.all()  # type: ignore[attr-defined]
+        device = message_device(self.model, distributed.get_backend(self._group))
         for tensor in changed:
             # Each rank updates its optimizer's weight copies, such as master weights, itself. The copies cannot be
             # broadcast: they may be sharded, or offloaded to memory that NCCL cannot send from.
             with nullcontext() if self.is_first else self._values.copies.propagating_changes(tensor):
-                distributed.broadcast(tensor.data, source_rank, group=self._group)
+                broadcast_tensor(tensor.data, source_rank, self._group, device)
         if isinstance(second_moments := model.second_moments, Tensors):
             for index in range(len(second_moments.all())):
                 second_moments.on_change(index)

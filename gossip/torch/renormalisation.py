@@ -13,7 +13,6 @@ layer, because its replays would otherwise reuse the same running statistics for
 
 from __future__ import annotations
 
-import copyreg
 import functools
 import sys
 from collections.abc import Container
@@ -26,6 +25,7 @@ from torch.overrides import TorchFunctionMode
 
 from gossip.kernels.norm import D_MAX, R_MAX
 from gossip.torch.optimizers import is_capturing_cuda_graph
+from gossip.torch.pickling import reduce_to_class
 
 BATCH_NORM_ARGUMENTS = ("running_mean", "running_var", "weight", "bias", "training", "momentum", "eps")
 
@@ -93,8 +93,12 @@ def _set_layer_strength(layer: Any, strength: float) -> Any:
         layer.__class__ = _renormalised_class(original_class)
         # The rows are means, variances (both NaN until the next `forward`) and the strength. A Python float for the
         # strength would cause a recompilation for each value.
-        layer._gossip_state = mean.new_full((3, len(mean)), torch.nan, dtype=torch.float32)
-        layer._gossip_state[2] = strength
+        state = vars(layer).get("_gossip_state")
+        # Keep the tensor, because torch.compile records its CUDA graphs again for each new address.
+        if state is None or state.device != mean.device or state.shape[1] != len(mean):
+            state = layer._gossip_state = mean.new_empty((3, len(mean)), dtype=torch.float32)
+        state[:2].fill_(torch.nan)
+        state[2].fill_(strength)
     elif vars(layer).pop("_gossip_state", None) is not None:
         layer.__class__ = original_class
     return layer
@@ -115,15 +119,10 @@ def _renormalised_class(cls: Any) -> Any:
         with _InterceptBatchNorm(layer):
             return cls.forward(layer, *args, **kwargs)
 
-    def reduce_to_original_class(layer: Any, protocol: int) -> tuple[Any, ...]:
-        """Make pickle and deepcopy produce the original class."""
-        state = {name: value for name, value in layer.__getstate__().items() if name != "_gossip_state"}
-        return copyreg._reconstructor, (cls, object, None), state  # type: ignore[attr-defined]
-
     attributes = {
         "forward": forward,
         "_gossip_class": cls,
-        "__reduce_ex__": reduce_to_original_class,
+        "__reduce_ex__": lambda layer, protocol: reduce_to_class(cls, layer, ["_gossip_state"]),
         "__module__": cls.__module__,  # torch.fx recognises PyTorch's own layers by this attribute
         # torch.jit.script gets the plain layer, which stays until the next step.
         "__prepare_scriptable__": lambda layer: _set_layer_strength(layer, 0.0),
@@ -141,7 +140,8 @@ class _InterceptBatchNorm(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func is nn.functional.batch_norm and isinstance(args[0], torch.Tensor):  # not a proxy of torch.fx
-            arguments = dict(zip(BATCH_NORM_ARGUMENTS, args[1:], strict=False), **kwargs)
+            names = BATCH_NORM_ARGUMENTS[: len(args) - 1]  # torch.compile of PyTorch 2.6 ignores `strict=False`
+            arguments = dict(zip(names, args[1:], strict=True), **kwargs)
             mean, _ = arguments.pop("running_mean"), arguments.pop("running_var")
             if mean is self._layer.running_mean and arguments.get("training"):
                 return _batch_norm(self._layer, args[0], **arguments)

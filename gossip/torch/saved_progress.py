@@ -13,6 +13,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from gossip.loop.saved_member import SavedMember, SavedProgress
+from gossip.torch.pickling import UnsavedHook
 
 KEY = "gossip_progress"
 
@@ -41,7 +42,7 @@ def add_progress_to_state_dicts(optimizer: Optimizer, saved: Callable[[], SavedM
     optimizer.param_groups[0].pop(KEY, None)
     hooks = ExitStack()
     if hasattr(optimizer, "_optimizer_state_dict_post_hooks"):  # a wrapper may have skipped `Optimizer.__init__`
-        hooks.enter_context(optimizer.register_state_dict_post_hook(add_progress))
+        hooks.enter_context(UnsavedHook(optimizer.register_state_dict_post_hook(add_progress)))
     return hooks
 
 

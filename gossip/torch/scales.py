@@ -15,8 +15,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gossip.protocol.members.scales import Scales
+from gossip.torch.pickling import UnsavedHook
 
-# The callbacks are stored here and not in the hook, so that the model can still be copied and pickled.
+# The callbacks are not part of the hook, because modules that version 0.6.0 pickled refer to `_measure_input` by name.
 _callbacks_by_module: weakref.WeakKeyDictionary[nn.Module, Callable[[float], None]] = weakref.WeakKeyDictionary()
 
 
@@ -46,7 +47,7 @@ def watch_inputs(model: nn.Module, on_rms: Callable[[float], None]) -> Callable[
         A function that removes the hooks. The first forward pass also removes them.
     """
     modules = [child for child in (model, *model.children()) if not isinstance(child, torch.jit.ScriptModule)]
-    handles = [child.register_forward_pre_hook(_measure_input, with_kwargs=True) for child in modules]
+    handles = [UnsavedHook(child.register_forward_pre_hook(_measure_input, with_kwargs=True)) for child in modules]
 
     def remove() -> None:
         for module, handle in zip(modules, handles, strict=True):

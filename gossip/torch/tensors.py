@@ -9,7 +9,8 @@ then rounded.
 from __future__ import annotations
 
 import bisect
-from collections.abc import Callable, Container, Sequence
+import itertools
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
@@ -41,10 +42,22 @@ class Rows(NamedTuple):
         return tensor if not tensor.dim() or self.end - self.first == tensor.shape[0] else tensor[self.first : self.end]
 
 
-class _InFlight(NamedTuple):
-    """A bucket's updated values, while they are being copied to CPU memory."""
+class _Run(NamedTuple):
+    """Consecutive parts of a bucket that have the same device and dtype.
 
-    exact: Sequence[torch.Tensor]  # the values before rounding: a tensor for each part of the bucket, or one for all
+    Usually that is the whole bucket. But buckets are laid out before an optimizer creates its state, which need not be
+    like its parameter: bitsandbytes's paged optimizers keep only their large moments in CPU tensors.
+    """
+
+    parts: Sequence[Rows]
+    views: Sequence[torch.Tensor]
+    span: slice  # the position within the bucket
+
+
+class _InFlight(NamedTuple):
+    """A run's updated values, while they are being copied to CPU memory."""
+
+    exact: Sequence[torch.Tensor]  # the values before rounding: a tensor for each part of the run, or one for all
     dtype: torch.dtype  # the dtype of the user's tensors
     event: Any = None  # a CUDA event that is set once the copy is complete
 
@@ -90,7 +103,7 @@ class Tensors:
         self.on_change = on_change
         self._find = find
         self._tensors = find()
-        self._in_flight: dict[int, _InFlight] = {}
+        self._in_flight: dict[int, list[tuple[slice, _InFlight]]] = {}  # with each run's span
         self._views: Sequence[_View] | None = _numpy_views(self._tensors, None)
         self._streams: dict[torch.device, Any] = {}
         self._parts: list[list[Rows]] = []  # the rows in each bucket
@@ -167,66 +180,68 @@ class Tensors:
 
     @torch.no_grad()
     def begin(self, bucket: int, change: Vector) -> None:
-        views = self._bucket_views(bucket)
-        device = views[0].device
-        dtype = views[0].dtype
-        if device.type == "cpu":
-            sums = self._add(bucket, views, torch.from_numpy(change) if change.any() else None)
-            self._in_flight[bucket] = _InFlight(sums, dtype)
-        elif device.type == "cuda":
-            self._in_flight[bucket] = self._begin_on_cuda(bucket, views, change)
-        else:
-            sums = self._add(bucket, views, upload(change.copy(), device) if change.any() else None)
-            self._in_flight[bucket] = _InFlight([_concatenate(sums)], dtype)
+        self._in_flight[bucket] = [(run.span, self._begin(run, change[run.span])) for run in self._runs(bucket)]
 
     def is_ready(self, bucket: int) -> bool:
-        event = self._in_flight[bucket].event
-        return event is None or event.query()
+        return all(transfer.event is None or transfer.event.query() for _, transfer in self._in_flight[bucket])
 
     @torch.no_grad()
     def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
-        transfer = self._in_flight.pop(bucket)
-        if transfer.event is not None:
-            transfer.event.synchronize()
-        download(transfer.exact[0].reshape(-1) if len(transfer.exact) == 1 else _concatenate(transfer.exact), exact)
-        _round(exact, rounded, transfer.dtype)
+        for span, transfer in self._in_flight.pop(bucket):
+            if transfer.event is not None:
+                transfer.event.synchronize()
+            values = transfer.exact[0].reshape(-1) if len(transfer.exact) == 1 else _concatenate(transfer.exact)
+            download(values, exact[span])
+            _round(exact[span], rounded[span], transfer.dtype)
 
     @torch.no_grad()
     def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
-        views = self._bucket_views(bucket)
-        with self._updating_copies(bucket):
-            for part, values in zip(views, _split(torch.from_numpy(exact).to(views[0].device), views), strict=True):
-                part.copy_(preserve_float64(part, values) if part.dtype == torch.float64 else values)
-        _round(exact, rounded, views[0].dtype)
+        for parts, views, span in self._runs(bucket):
+            new_values = _split(torch.from_numpy(exact[span]).to(views[0].device), views)
+            with self._updating_copies(parts):
+                for part, values in zip(views, new_values, strict=True):
+                    part.copy_(preserve_float64(part, values) if part.dtype == torch.float64 else values)
+            _round(exact[span], rounded[span], views[0].dtype)
 
-    def _add(self, bucket: int, views: Sequence[torch.Tensor], change: torch.Tensor | None) -> Sequence[torch.Tensor]:
-        """Add a vector to the parts of a bucket. Returns the updated parts, in at least float32 precision."""
+    def _begin(self, run: _Run, change: Vector) -> _InFlight:
+        device = run.views[0].device
+        dtype = run.views[0].dtype
+        if device.type == "cpu":
+            return _InFlight(self._add(run, torch.from_numpy(change) if change.any() else None), dtype)
+        if device.type == "cuda":
+            return self._begin_on_cuda(run, change)
+        sums = self._add(run, upload(change.copy(), device) if change.any() else None)
+        return _InFlight([_concatenate(sums)], dtype)
+
+    def _add(self, run: _Run, change: torch.Tensor | None) -> Sequence[torch.Tensor]:
+        """Add a vector to the parts of a run. Returns the updated parts, in at least float32 precision."""
+        parts, views, _ = run
         sums = [part if part.element_size() >= 4 else part.float() for part in views]
         if change is None:
             return sums
-        limits = [self._lower_bound(part) for part in self._parts[bucket]]
-        with self._updating_copies(bucket):
+        limits = [self._lower_bound(part) for part in parts]
+        with self._updating_copies(parts):
             for part, total, values, lower_bound in zip(views, sums, _split(change, views), limits, strict=True):
                 total.add_(values)
                 if lower_bound is not None:
                     total.clamp_(min=lower_bound)
                 if total is not part:
                     part.copy_(total)
-        for rows in self._parts[bucket]:
+        for rows in parts:
             self.on_change(rows.tensor)
         return sums
 
-    def _updating_copies(self, bucket: int) -> ExitStack:
-        """Return a context that repeats changes to a bucket in the optimizers' weight copies."""
+    def _updating_copies(self, parts: Sequence[Rows]) -> ExitStack:
+        """Return a context that repeats changes to these parts in the optimizers' weight copies."""
         stack = ExitStack()
         if self.copies:
-            for rows in self._parts[bucket]:
+            for rows in parts:
                 stack.enter_context(self.copies.propagating_changes(self._tensors[rows.tensor], rows.of))
         return stack
 
-    def _begin_on_cuda(self, bucket: int, views: Sequence[torch.Tensor], change: Vector) -> _InFlight:
+    def _begin_on_cuda(self, run: _Run, change: Vector) -> _InFlight:
         """Add the change on the loop's stream, and do both transfers on a separate stream."""
-        device = views[0].device
+        device = run.views[0].device
         values = None
         if device not in self._streams:
             self._streams[device] = torch.cuda.Stream(device)
@@ -237,22 +252,28 @@ class Tensors:
                 values = upload(change, device)  # through a copy in pinned memory
             compute_stream.wait_stream(copy_stream)
             values.record_stream(compute_stream)
-        exact = _concatenate(self._add(bucket, views, values))  # a new tensor, so later steps cannot change it
+        exact = _concatenate(self._add(run, values))  # a new tensor, so later steps cannot change it
         fetched = pinned_like(exact)
         copy_stream.wait_stream(compute_stream)
         with torch.cuda.stream(copy_stream):
             fetched.copy_(exact, non_blocking=True)
             event = copy_stream.record_event()
         exact.record_stream(copy_stream)
-        return _InFlight([fetched], views[0].dtype, event)
+        return _InFlight([fetched], run.views[0].dtype, event)
 
-    def _bucket_views(self, bucket: int) -> list[torch.Tensor]:
-        """Return the parts of the user's tensors that lie in this bucket.
+    def _runs(self, bucket: int) -> Iterator[_Run]:
+        """Yield the parts of the user's tensors that lie in this bucket, grouped by their current device and dtype.
 
         The views use `.data` to hide changes from autograd. With several optimizers, a backward pass may still be
         pending, and it would fail if it detected an in-place change.
         """
-        return [part.of(self._tensors[part.tensor].data) for part in self._parts[bucket]]
+        pairs = [(part, part.of(self._tensors[part.tensor].data)) for part in self._parts[bucket]]
+        start = 0
+        for _, group in itertools.groupby(pairs, lambda pair: (pair[1].device, pair[1].dtype)):
+            parts, views = zip(*group, strict=True)
+            end = start + sum(view.numel() for view in views)
+            yield _Run(parts, views, slice(start, end))
+            start = end
 
 
 def preserve_float64(original: torch.Tensor, values: torch.Tensor) -> torch.Tensor:

@@ -164,6 +164,8 @@ class Gpu(TorchDispatchMode):
         assert all(operand.device == device or not (operand.dim() or operand is args[0]) for operand in tensors), (
             operation
         )
+        if self.kind == "mps" and (out := kwargs.get("out")) is not None:
+            assert out.is_contiguous() and not out.storage_offset(), "before macOS 15, `out=` may not reach a view"
         if operation.overloadpacket in BLOCKING_OPERATIONS:
             self.synchronize()
         if not operation.is_view:

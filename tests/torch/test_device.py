@@ -32,6 +32,7 @@ from gossip.torch import join  # noqa: E402
 from gossip.torch.device import TorchModel  # noqa: E402
 from gossip.torch.optimizers import call_after_each_step  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
+from gossip.torch.ranks import broadcast_tensor  # noqa: E402
 from gossip.torch.renormalisation import Renormalisation  # noqa: E402
 from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
 from gossip.torch.tensors import Tensors  # noqa: E402
@@ -40,7 +41,9 @@ from tests.torch.stand_in_gpu import Gpu, exists_on_mps, stand_in  # noqa: E402
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 nn = torch.nn
 STAND_INS = ["stand-in cuda", "stand-in mps"]
-REAL_DEVICES = [kind for kind in ("cuda", "mps") if getattr(torch, kind).is_available()]
+REAL_DEVICES = [
+    kind for kind in ("cuda", "mps") if (torch.cuda if kind == "cuda" else torch.backends.mps).is_available()
+]
 CPU = torch.device("cpu")
 
 
@@ -367,6 +370,45 @@ def test_second_moments_read_as_zero_before_the_first_step(device: Any) -> None:
     blocks = random_blocks(model.blocks)
     model.add_to_squares(blocks, np.ones((blocks.size, 256), np.float32))
     assert not model.read([], [blocks])[0].any() and not optimizer.state
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_paged_moments_are_exchanged_beside_those_on_the_gpu(gpu: Gpu, is_streamed: bool) -> None:
+    """bitsandbytes's paged optimizers keep large moments in CPU tensors, which exist only after the first step."""
+    device = torch.device(gpu.kind, 0)
+    model = nn.ParameterList(torch.zeros(rows, 256) for rows in (2, 8, 1)).to(device)
+    optimizer = torch.optim.Adam(model.parameters())
+    exchanged = user_model(model, optimizer, rule=Rule() if is_streamed else None)
+    for weight in model:
+        squares = torch.rand(weight.shape).to(CPU if len(weight) == 8 else device)
+        optimizer.state[weight] = {"step": 1, "exp_avg": torch.zeros_like(squares), "exp_avg_sq": squares}
+    moments = [optimizer.state[weight]["exp_avg_sq"] for weight in model]
+    expected = as_blocks(moments) + 1
+    if is_streamed:
+        blocks = np.arange(11, dtype=np.int32)
+        exchanged.device.check()
+        exchanged.device.add_to_squares(blocks, np.ones((11, 256), np.float32))
+        assert np.allclose(exchanged.device.sketch(0, 11, with_squares=True)[:, -1], expected.sum(1))
+        assert np.allclose(exchanged.device.read([], [blocks])[0], expected)
+    else:
+        mirror = Mirror(exchanged.second_moments, 11 * 256)
+        mirror.copy += 1.0
+        mirror.sync()
+        mirror.overwrite()
+    assert np.allclose(as_blocks(moments), expected)
+
+
+def test_ranks_broadcast_a_cpu_tensor_through_the_gpu(gpu: Gpu, monkeypatch: pytest.MonkeyPatch) -> None:
+    """NCCL refuses CPU tensors."""
+
+    def receive(tensor: Any, *_: Any, **__: Any) -> None:
+        assert tensor.device.type == gpu.kind
+        tensor.fill_(2.0)
+
+    monkeypatch.setattr(torch.distributed, "broadcast", receive)
+    moments = torch.zeros(3)
+    broadcast_tensor(moments, 0, None, torch.device(gpu.kind, 0))
+    assert moments.tolist() == [2.0] * 3
 
 
 def test_the_users_defaults_and_autocast_change_nothing(device: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import stat
@@ -330,3 +331,20 @@ def test_seed_secretly_gives_noise_that_initial_seed_cannot_reproduce() -> None:
     noise = torch.randn(100_000)
     assert abs(noise.std() - 1) < 0.05
     assert (noise == torch.randn(100_000, generator=torch.manual_seed(torch.initial_seed()))).sum() < 10
+
+
+@pytest.mark.parametrize("is_private_first", [True, False])
+def test_opacus_is_detected_after_gc_freeze(tmp_path: Path, is_private_first: bool) -> None:
+    """Programs freeze their objects before they fork a DataLoader's workers."""
+    loop = Loop(tmp_path)
+    if is_private_first:
+        loop.private()
+        gc.freeze()
+    with interrupted(loop.join(private_steps=3 if is_private_first else None)) as swarm:
+        if not is_private_first:
+            loop.private()
+            gc.freeze()
+        loop.epoch(swarm)
+        assert swarm.is_private and not swarm._trainer.loss
+        assert loop.accounted_steps() == (3 if is_private_first else EPOCH)
+    assert gc.get_freeze_count()

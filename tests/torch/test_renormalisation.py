@@ -59,6 +59,17 @@ def test_changing_strength_does_not_recompile() -> None:
     assert len(graphs) == 1
 
 
+def test_state_keeps_its_address_between_steps() -> None:
+    """torch.compile would record a CUDA graph for each address."""
+    layer = nn.BatchNorm1d(3)
+    renormalisation = Renormalisation(layer)
+    renormalisation.set_strength(0.5)
+    state = layer._gossip_state
+    layer(torch.randn(8, 3))
+    renormalisation.set_strength(1.0)
+    assert layer._gossip_state is state and state[:2].isnan().all() and (state[2] == 1).all()
+
+
 def test_copies_use_original_class_and_notice_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     model = nn.Sequential(nn.BatchNorm1d(2))
     renormalisation = Renormalisation(model)

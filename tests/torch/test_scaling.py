@@ -87,6 +87,33 @@ def test_scaled_rate_applies_to_step_but_is_hidden_from_scheduler(rate: Any) -> 
     assert weight.item() == -3 * (0.5 + 0.25) - 0.125
 
 
+@pytest.mark.parametrize("rate", [0.5, "tensor"])
+@pytest.mark.parametrize("place", ["closure", "keyword closure", "hook"])
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_users_code_within_a_step_sees_and_sets_its_own_rate(rate: Any, place: str) -> None:
+    """Lightning runs `training_step` as the closure of `optimizer.step`."""
+    weight = torch.nn.Parameter(torch.zeros(1))
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.SGD([weight], lr=torch.tensor(0.5) if rate == "tensor" else rate)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    seen = []
+
+    def halve_rate(*_: Any) -> None:
+        seen.append(float(optimizer.param_groups[0]["lr"]))
+        scheduler.step()
+
+    if place == "hook":
+        optimizer.register_step_post_hook(halve_rate)
+    ScaledRate(optimizer, lambda: 3.0)
+    for _ in range(2):
+        if place == "keyword closure":
+            optimizer.step(closure=halve_rate)
+        else:
+            optimizer.step(halve_rate if place == "closure" else None)
+    assert seen == [0.5, 0.25] and optimizer.param_groups[0]["lr"] == 0.125
+    assert weight.item() == -3 * (0.5 + 0.25 if place == "hook" else 0.25 + 0.125)
+
+
 def test_rate_is_restored_after_failed_step() -> None:
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.5)
     ScaledRate(optimizer, lambda: 3.0)

@@ -602,3 +602,12 @@ def test_ticket_stays_valid_after_founder_leaves(tmp_path: Path) -> None:
         with join_with_optimizer(models[2], optimizers[2], folder, ticket) as third:
             assert third.members == 2
     second.__exit__(None, None, None)
+
+
+def test_loading_keeps_the_users_safe_globals(tmp_path: Path) -> None:
+    layer = torch.nn.Linear(1, 1)
+    torch.save({"layer": layer.state_dict()}, tmp_path / "run.pt")
+    with torch.serialization.safe_globals([np.ndarray]):
+        before = set(torch.serialization.get_safe_globals())
+        gossip_torch.restore(tmp_path / "run.pt", layer=layer)
+        assert set(torch.serialization.get_safe_globals()) == before
