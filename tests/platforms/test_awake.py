@@ -135,6 +135,7 @@ def test_windows_keeps_system_awake_but_lets_display_sleep() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
+@pytest.mark.not_under_wine("lacks PowerCreateRequest")
 def test_windows_accepts_the_calls_for_modern_standby() -> None:
     with awake.windows.require_execution(awake.REASON):
         assert awake.windows.has_modern_standby() in (False, True)
