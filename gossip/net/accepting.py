@@ -81,7 +81,7 @@ class Acceptor:
         self._by_routing_id: dict[bytes, _AcceptedConnection] = {}
         self._links_by_peer: dict[bytes, _AcceptedConnection] = {}  # each peer's newest open link
         self._events: deque[tuple[int, int]] = deque()  # (event, descriptor), not yet acted on
-        self._unreachable_peers: list[bytes] = []  # peers to which a send failed because the connection had closed
+        self._closed_links: list[_AcceptedConnection] = []  # those on which a send failed because they had closed
         socket.curve_server = True
         socket.zap_domain = zap_domain
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # a send to an unknown peer fails instead of being dropped
@@ -96,7 +96,7 @@ class Acceptor:
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
-            self._unreachable_peers.append(peer)
+            self._closed_links.append(link)
             return False
 
     def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
@@ -119,10 +119,10 @@ class Acceptor:
 
     def check_timers(self, now: float) -> Iterator[WireEvent]:
         """Remove dead connections, count heartbeats, and enforce the timeouts and the limit on unread bytes."""
-        for peer in self._unreachable_peers:
-            if peer in self._links_by_peer:
-                yield from self._remove(self._links_by_peer[peer], now)
-        self._unreachable_peers.clear()
+        for link in self._closed_links:
+            if link.is_up and self._by_fd.get(link.fd) is link:  # its peer may have a newer link by now
+                yield from self._remove(link, now)
+        self._closed_links.clear()
         for link in self._by_fd.values():
             if link.meter is not None:
                 link.meter.count_heartbeats(now)

@@ -115,6 +115,26 @@ def test_restarted_node_replaces_its_old_link(make_node: MakeNode) -> None:
     poll_until(lambda: restarted.events_of_type(FramesReceived), restarted, member)
 
 
+def test_failed_send_on_a_closed_link_does_not_end_the_next_link(make_node: MakeNode) -> None:
+    """A node that wakes from a suspension finds the old link closed, and the new one's hello waiting."""
+    member = make_node()
+    keys = KeyPair.new()
+    original, restarted = make_node(keys=keys), make_node(keys=keys)
+    connect(original, member)
+    original.close()
+    restarted.dial(member.key, member.address)
+    incoming = member._incoming
+
+    def has_hello_and_closed_link() -> bool:
+        incoming.admission.answer_zap(0.0)
+        member.send(keys.public, [b"lost"], "membership")
+        return bool(incoming.listener.socket.poll(0) and incoming.listener._closed_links)
+
+    poll_until(has_hello_and_closed_link, restarted)
+    poll_until(lambda: restarted.is_up(member.key), restarted, member)
+    assert [type(event) for event in member.events] == [LinkUp, LinkDown, LinkUp] and member.is_up(keys.public)
+
+
 def test_oversized_messages_are_dropped_with_code(make_node: MakeNode) -> None:
     a, b = make_node(), make_node()
     connect(a, b)
