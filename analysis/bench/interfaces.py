@@ -1,7 +1,7 @@
 """Compares gossip's interfaces for PyTorch, JAX and Keras on one MLP, with live members on this machine.
 
 accuracy   Three members have different classes of MNIST. The third joins at a tenth of the run. The second is killed at
-           a third, and is back at 40 %. All must end with one digest.
+           a third, and is back at 40 %. All must end with one digest. In keras-mixed, each has another backend.
 cost       A member's time for a step and its peak memory, beside the plain loop's. It and its peer have one core each,
            and other classes. The plain loop also runs beside a second one. Needs Linux.
 """
@@ -27,7 +27,7 @@ from harness.cli import Argument, ArgumentParser, print_rows, run_script, subset
 from harness.grid import Row, temporary_folder
 from harness.live.interface_member import Task
 
-INTERFACES = "torch", "jax", "keras-jax", "keras-tensorflow", "keras-torch"
+INTERFACES = "torch", "jax", "keras-jax", "keras-tensorflow", "keras-torch", "keras-mixed"
 HIDDEN_LAYERS = 10  # for the cost
 
 
@@ -64,6 +64,9 @@ def accuracy(interface: str, optimizer: str, seed: int, steps: int) -> float:
             replace(first, folder=str(folder / str(number)), number=number, ticket_file=str(folder / name))
             for number, name in ((1, "first"), (2, "late"), (1, "back"))
         )
+        if interface == "keras-mixed":
+            first, late = replace(first, interface="keras-jax"), replace(late, interface="keras-tensorflow")
+            killed, back = (replace(task, interface="keras-torch") for task in (killed, back))
         processes = [stack.enter_context(running(task)) for task in (first, late, back, killed)]
         ticket = read_when(first, processes[0], "ticket")
         for task, process in zip((late, back, killed), processes[1:], strict=True):
@@ -115,7 +118,8 @@ def main() -> None:
             ),
         }
 
-    print_rows(({"interface": name} | measure(name) for name in args.interfaces), args.json)
+    names = [name for name in args.interfaces if args.what == "accuracy" or name != "keras-mixed"]
+    print_rows(({"interface": name} | measure(name) for name in names), args.json)
 
 
 if __name__ == "__main__":

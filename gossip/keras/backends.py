@@ -55,7 +55,7 @@ class JaxBackend(Backend):
         lists = {
             "trainable_variables": model.trainable_variables,
             "non_trainable_variables": model.non_trainable_variables,
-            "optimizer_variables": model.optimizer.variables if model.optimizer else [],
+            "optimizer_variables": getattr(getattr(model, "optimizer", None), "variables", []),
         }
         self._places = {id(variable): (name, n) for name in lists for n, variable in enumerate(lists[name])}
 

@@ -50,7 +50,7 @@ def count_samples(data: Any) -> int:
     """
     with suppress(TypeError, IndexError, StopIteration, NotImplementedError):
         if hasattr(data, "batch_sampler"):
-            return len(data.dataset)
+            return len(data.sampler if hasattr(data.sampler, "indices") else data.dataset)
         if isinstance(data, keras.utils.PyDataset):
             return len(data) * count_samples(data[0])
         if hasattr(data, "element_spec"):

@@ -111,7 +111,11 @@ class GossipCallback(keras.callbacks.Callback):
         fit, self._fit = self._fit, None
         if fit is None:
             return
-        if fit.swarm is not None and not self.model.stop_training:  # the data ended before Keras had expected it
+        if (
+            fit.swarm is not None and len(fit.swarm.keys) == 1 and not fit.had_peers
+        ):  # or the next `fit` would resume this run
+            fit.swarm.end_alone()
+        elif fit.swarm is not None and not self.model.stop_training:  # the data ended before Keras had expected it
             fit.restore_local_model()
             fit.wait_for_end()
         fit.leave()
@@ -131,7 +135,7 @@ class _Fit(TrainerMembership[Swarm]):
         self._callbacks = call.callbacks
         self._batches = batches
         self._first_batch = self._calls = 0
-        self._had_peers = False
+        self.had_peers = False
         self.decisions = decisions = Decisions(swarm, lambda: call.held_out_samples or 1)
         decisions.hooks.enter_context(hooks)
         share_decisions(decisions, call.callbacks)
@@ -165,13 +169,13 @@ class _Fit(TrainerMembership[Swarm]):
         for _ in range(self._first_batch, last + 1):
             swarm.step()
         self._calls += 1
-        self._had_peers = self._had_peers or len(swarm.keys) > 1
+        self.had_peers = self.had_peers or len(swarm.keys) > 1
         if swarm.progress == 1 or (self.is_last_epoch and last + 1 == self._batches):
             self.wait_for_end()
         if not self.has_ended(self._calls, is_last_step=False):
             return False
         self.finish()  # before the last validation and checkpoint
-        if swarm.digest and self._had_peers:
+        if swarm.digest and self.had_peers:
             self._keep_final_model()
         return True
 
@@ -191,6 +195,9 @@ class _Fit(TrainerMembership[Swarm]):
         assert self.decisions is not None
         self.decisions.replace(self._model.optimizer, "finalize_variable_values", lambda *args: None)
         for other in self._callbacks:
+            if isinstance(other, keras.callbacks.SwapEMAWeights):
+                for method in ("_swap_variables", "_finalize_ema_values"):
+                    self.decisions.replace(other, method, lambda *args: None)
             if isinstance(other, keras.callbacks.EarlyStopping) and other.restore_best_weights:
                 other.restore_best_weights = False
                 other.best_weights = None

@@ -7,7 +7,7 @@ own variables stay as they are, and so do its checkpoints and the rate that call
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -52,13 +52,17 @@ class Rates:
                 hooks.enter_context(
                     replaced(optimizer, "apply", partial(self._apply, optimizer, self._rate(optimizer)))
                 )
-            if self._is_jax:
-                hooks.enter_context(replaced(model, "train_step", self._jax_step))
-            hooks.callback(setattr, model, "train_function", model.train_function)
-            model.make_train_function(force=True)
+            plain_function = model.train_function
+            with replaced(model, "train_step", self._jax_step) if self._is_jax else nullcontext():
+                model.make_train_function(force=True)
             if self._is_jax:
                 model.train_function = partial(self._jax_function, model.train_function)
-            yield
+            own_function = model.train_function
+            try:
+                yield
+            finally:
+                if model.train_function is own_function:  # else the model was compiled again, after Ctrl-C
+                    model.train_function = plain_function
 
     def _rate(self, optimizer: Any) -> Callable[[Callable[[], Any]], Any]:
         """Return a function that computes the rate of a step, given Keras's own."""

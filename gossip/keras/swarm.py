@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -63,7 +64,9 @@ class Swarm(LoopMember):
             variables.weights, variables.squares, variables.momentum, options.rule, loss and donor_loss
         )
         exchanged = replace(exchanged, frozen=FrozenPart(names=list(variables.frozen)))
-        options = replace(options, fingerprint=Fingerprint(settings, variables.frozen), progress=progress)
+        options = replace(
+            options, fingerprint=Fingerprint(variables.settings | settings, variables.frozen), progress=progress
+        )
         previous_member = _departed_members.pop(model, None)
         super().__init__(exchanged, options, steps or 0, name, None if progress else previous_member, scaling)
         self._keras_model = model
@@ -108,6 +111,11 @@ class Swarm(LoopMember):
                 yield models
         finally:
             self._variables.flush()
+
+    def end_alone(self) -> None:
+        """End the run early, as its only member."""
+        self._node.call(lambda engine: engine.node.progress.vote_to_end("fit has stopped", time.perf_counter()))
+        self.wait_for_end()
 
     def notify(self, text: str) -> None:
         """Tell the user something, as the node does."""

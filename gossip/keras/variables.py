@@ -18,6 +18,7 @@ from gossip.keras.backends import Backend, find_backend
 from gossip.loop.fingerprint import FLOAT_STORAGE, PROJECTIONS, FrozenTensor
 
 STATISTICS = ("moving_mean", "moving_variance")
+ADAMS = keras.optimizers.Adam, keras.optimizers.Nadam, keras.optimizers.Lamb
 
 
 class Variables(FlatLeaves):
@@ -62,26 +63,37 @@ class ModelVariables:
         squares: Adam's second moments, if one optimizer has them for all trained variables.
         momentum: Likewise SGD's momentum.
         frozen: Summaries of the variables that nothing changes, by name.
+        settings: Of the layers, as far as the same weights would behave differently with others.
     """
 
     def __init__(self, model: Any) -> None:
-        if not (model.built and all(layer.built for layer in model.layers if layer.weights)) or not model.weights:
+        if not (model.weights and (model.built or all(layer.built for layer in model.layers))):
             raise SpecError(
                 f"the model {model.name} is not built, so it has no weights yet; begin it with keras.Input(shape), or "
                 "call it on one batch before fit()"
             )
         optimizers = find_optimizers(model)
-        if len(optimizers) == 1 and not model.optimizer.built:  # TensorFlow would do that in the first step
+        # TensorFlow would build it in the first step.
+        if len(optimizers) == 1 and getattr(model, "optimizer", None) is not None and not model.optimizer.built:
             model.optimizer.build(model.trainable_variables)
         self._backend = backend = find_backend(model)
-        found = list(_named_variables(model))
+        layers = _named_layers(model)
+        has_trained = any(int(optimizer.iterations.numpy()) for optimizer in optimizers if optimizer.built)
+        found = list(_named_variables(model, layers, has_trained))
         exchanged = [entry for entry in found if entry.is_exchanged]
         if not any(entry.variable.trainable for entry in exchanged):
             raise SpecError(f"the model {model.name} has no trainable weights; set trainable = True on some layers")
         self.weights = Variables([entry.name for entry in exchanged], [entry.variable for entry in exchanged], backend)
         self.frozen = {entry.name: _summary(backend.read(entry.variable)) for entry in found if entry.is_frozen}
-        self._firsts = self._moments(optimizers, "_momentums")
-        self.squares = self._moments(optimizers, "_velocities") if self._firsts else None
+        self.settings: dict[str, Any] = {}
+        for name, layer in layers.items():
+            self.settings |= _layer_settings(name, layer)
+            if isinstance(layer, keras.layers.Normalization) and layer.built:  # its values may be constants
+                constants = {part: keras.ops.convert_to_numpy(getattr(layer, part)) for part in ("mean", "variance")}
+                self.frozen |= {f"{name}/{part}": _summary(values.ravel()) for part, values in constants.items()}
+        adams = [optimizer for optimizer in optimizers if isinstance(optimizer, ADAMS)]
+        self._firsts = self._moments(adams, "_momentums")
+        self.squares = self._moments(adams, "_velocities") if self._firsts else None
         self.momentum = self._moments(optimizers, "momentums")
 
     def flush(self) -> None:
@@ -117,30 +129,53 @@ class _Entry(NamedTuple):
     is_frozen: bool  # a variable that is neither is a layer's own state, and stays local
 
 
-def _named_variables(model: Any) -> Iterator[_Entry]:
-    """Name the floating-point variables by their layers' classes.
+def _named_layers(model: Any) -> dict[str, Any]:
+    """Name the layers by their classes, in the order of the model.
 
     Keras's own names depend on how many layers the process has made, so they may differ between members.
     """
-    layers = {
-        id(variable): layer
-        for layer in model._flatten_layers()
+    counts: Counter[str] = Counter()
+    layers: dict[int, tuple[str, Any]] = {}
+
+    def visit(layer: Any) -> None:
+        if id(layer) not in layers:
+            kind = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", type(layer).__name__).lower()
+            layers[id(layer)] = f"{kind}_{counts[kind]}" if counts[kind] else kind, layer
+            counts[kind] += 1
+            for part in layer._layers:
+                visit(part)
+
+    visit(model)
+    return dict(layers.values())
+
+
+def _named_variables(model: Any, layers: dict[str, Any], has_trained: bool) -> Iterator[_Entry]:
+    """Yield the floating-point variables.
+
+    One that a trainable layer does not train may be a constant, or that layer's own state. So it must be equal on all
+    members only until they have trained.
+    """
+    owners = {
+        id(variable): prefix
+        for prefix, layer in layers.items()
         for variable in (*layer._trainable_variables, *layer._non_trainable_variables)
     }
-    counts: Counter[str] = Counter()
-    prefixes: dict[int, str] = {}
     for variable in model.weights:
-        layer = layers.get(id(variable), model)
-        if id(layer) not in prefixes:
-            kind = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", type(layer).__name__).lower()
-            prefixes[id(layer)] = f"{kind}_{counts[kind]}" if counts[kind] else kind
-            counts[kind] += 1
-        if "float" in variable.dtype:
-            name = f"{prefixes[id(layer)]}/{re.sub(r'^variable_[0-9]+$', 'variable', variable.name)}"
+        prefix = owners.get(id(variable), next(iter(layers)))
+        layer = layers[prefix]
+        if "float" in variable.dtype and not isinstance(layer, keras.layers.Normalization):
+            name = f"{prefix}/{re.sub(r'^variable_[0-9]+$', 'variable', variable.name)}"
             is_exchanged = variable.trainable or (layer.trainable and variable.name in STATISTICS)
-            is_fixed = not layer.trainable or isinstance(layer, keras.layers.Normalization)
-            is_weight = any(variable is weight for weight in layer._trainable_variables)
-            yield _Entry(name, variable, is_exchanged, not is_exchanged and (is_fixed or is_weight))
+            is_weight = not layer.trainable or any(variable is weight for weight in layer._trainable_variables)
+            may_be_constant = not (has_trained or isinstance(layer, keras.layers.SpectralNormalization))
+            yield _Entry(name, variable, is_exchanged, not is_exchanged and (is_weight or may_be_constant))
+
+
+def _layer_settings(name: str, layer: Any) -> dict[str, Any]:
+    if isinstance(layer, keras.layers.Rescaling):
+        return {f"{name}.{key}": np.float32(getattr(layer, key)).tolist() for key in ("scale", "offset")}
+    activation = getattr(getattr(layer, "activation", None), "__name__", "")
+    return {f"{name}.activation": activation} if hasattr(keras.activations, activation) else {}
 
 
 def _summary(values: NDArray[Any]) -> FrozenTensor:

@@ -119,7 +119,8 @@ def test_members_lower_their_rates_and_stop_together(tmp_path: Path) -> None:
         model = keras_model(initial_weight(), keras.optimizers.SGD(1.0, use_ema=True))
         stopping = callbacks.EarlyStopping("score", patience=12, mode="min", restore_best_weights=True)
         plateau = callbacks.ReduceLROnPlateau("score", 0.5, patience=5, mode="min", min_lr=0.5)
-        history = fit(model, callbacks.LambdaCallback(on_epoch_end=set_score), stopping, plateau, *hooks)
+        swap = callbacks.SwapEMAWeights(swap_on_epoch=True)
+        history = fit(model, callbacks.LambdaCallback(on_epoch_end=set_score), stopping, plateau, *hooks, swap)
         return history, model.get_weights()[0]
 
     with pytest.warns(UserWarning, match="restore_best_weights is skipped"):
@@ -178,9 +179,31 @@ def test_variables_are_named_alike_in_every_process_and_frozen_ones_are_compared
     statistics = [f"batch_normalization_1/{name}" for name in ("beta", "moving_mean", "moving_variance")]
     assert first.weights.names == second.weights.names == ["dense_1/kernel", "dense_1/bias", *statistics]
     assert first.weights.trained == 3 and first.squares.shapes == first.weights.shapes[:3]
-    assert first.frozen == second.frozen and len(first.frozen) == 7
+    assert first.frozen == second.frozen and len(first.frozen) == 7 and first.settings["dense_1.activation"] == "linear"
     differing = [name for name, tensor in first.frozen.items() if not tensor.is_near(other.frozen[name])]
     assert differing == ["normalization/mean", "normalization/variance"]
+
+
+def test_constants_are_compared_and_a_model_of_built_parts_is_accepted() -> None:
+    class Projected(keras.Model):
+        def __init__(self, number: int) -> None:
+            super().__init__()
+            scaling = layers.Normalization(mean=float(number), variance=1.0)
+            self.part = keras.Sequential([keras.Input((3,)), layers.Rescaling(1 + number), scaling, layers.Dense(2)])
+            self.projection = self.add_weight((3, 3), keras.initializers.Constant(number), trainable=False, name="p")
+
+    first, second = (ModelVariables(Projected(number)) for number in (0, 1))
+    differing = [name for name, tensor in second.frozen.items() if not tensor.is_near(first.frozen[name])]
+    assert differing == ["projected/p", "normalization/mean"] and second.settings["rescaling.scale"] == 2
+
+
+def test_fit_that_stops_alone_ends_its_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    model = keras_model(initial_weight(), "sgd")
+    members = [gossip.keras.callback(listen="tcp://127.0.0.1:0", steps=100) for _ in range(2)]
+    for hook in members:
+        fit(model, hook, callbacks.EarlyStopping("loss", min_delta=100))
+    assert members[0].swarm.key != members[1].swarm.key and members[1].swarm.own_steps == 8
 
 
 def test_bad_input_is_named(tmp_path: Path) -> None:
