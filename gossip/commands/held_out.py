@@ -116,7 +116,8 @@ def _member_run(model: TrainedModel, data: Path) -> dict[str, Any]:
             # "brought" is the path of the data that the node was started with.
             brought = (notes := run.notes()).get("node", {}).get("brought")
             is_same_file = brought and (brought == str(data.resolve()) or filecmp.cmp(brought, data, shallow=False))
-            if is_same_file and run.experiment().recipe == model.recipe:
+            is_unchanged = is_same_file and Path(brought).stat().st_mtime <= run.model.stat().st_mtime
+            if (is_unchanged or (is_same_file and data.is_dir())) and run.experiment().recipe == model.recipe:
                 return notes
     return {}
 

@@ -388,7 +388,13 @@ class _TrainingNode:
         experiment = self.live.entry.experiment
         core = self.loop.engine.node
         if experiment.recipe.is_own and core.membership.status.final_mean:
-            return calibrate_together(core.scores, len(experiment.recipe.classes))
+            calibrated = calibrate_together(core.scores, len(experiment.recipe.classes))
+            if not calibrated.metrics and isinstance(self.data, PrivateData):
+                self.console.say(
+                    "the model's probabilities are not calibrated, since that needs the held-out samples of a member "
+                    "without --epsilon; they may overstate the risk of a rare class"
+                )
+            return calibrated
         is_private = isinstance(self.data, PrivateData)
         return calibrate_alone(experiment, self.data.dataset, evaluation, is_private=is_private)
 

@@ -51,13 +51,6 @@ class Calibration(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return float64[n, classes], given logits of that shape."""
         return _log_softmax(self.scale * logits.astype(np.float64) + (self.offsets or 0.0))
 
-    def blended(self, other: Calibration, share: float) -> Calibration:
-        """Return a calibration that is this share of the way to `other`. A class without an offset has 0."""
-        offsets = np.zeros((2, max(len(self.offsets), len(other.offsets))))
-        for row, own in zip(offsets, (self.offsets, other.offsets), strict=True):
-            row[: len(own)] = own
-        return _rounded(self.scale ** (1 - share) * other.scale**share, (1 - share) * offsets[0] + share * offsets[1])
-
 
 UNCALIBRATED = Calibration()
 

@@ -129,6 +129,15 @@ class SupportsLogitAdjustment(Protocol):
 
 
 @runtime_checkable
+class HasStartRatios(Protocol):
+    """A classifier that may continue a model of balanced classes."""
+
+    @property
+    def start_ratios(self) -> NDArray[np.float32] | None:
+        """For each class, the factor from that model's probability to the real one, before normalising."""
+
+
+@runtime_checkable
 class HasBatchLoss(Protocol):
     """A model that can compute a batch's training loss without its gradient."""
 

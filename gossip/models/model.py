@@ -57,6 +57,7 @@ class Model:
     _single_workspace: step.Workspace  # the first workspace, set up for single-threaded use
     _team: Team  # the thread pool
     _multiplications: int  # multiplications in one sample's forward pass
+    start_ratios: np.ndarray | None = None  # see `HasStartRatios`
 
     def init(self, seed: int) -> np.ndarray:
         """Return initial parameters, float32[dim], with He initialisation (He et al. 2015) and zero biases.

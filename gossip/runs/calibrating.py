@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -14,11 +13,11 @@ from gossip.data.arriving import ArrivingData
 from gossip.data.store import Dataset, find_local_manifest
 from gossip.models.calibration import Calibration, Summary, fit, pooled_auc, probability_metrics
 from gossip.models.interface import Evaluation
-from gossip.models.portable import read
 from gossip.protocol.exchanging.data_weight import bounded
 from gossip.protocol.run_state.scores import Scores
 from gossip.spec import Experiment
 from gossip.spec.class_counts import weights_for_counts
+from gossip.spec.initial_model import inherited_calibration
 from gossip.training.class_weights import offsets_for_held_out, weights_for
 
 
@@ -44,9 +43,10 @@ def calibrate_alone(
     labels = dataset.test_labels[: len(logits)]
     if is_private:
         calibration = Calibration(offsets=tuple(offsets.round(4).tolist()) if offsets.any() else ())
+    elif (inherited := inherited_calibration(experiment.model, experiment.train, experiment.recipe)) is not None:
+        calibration = inherited
     else:
         calibration, _ = fit([Summary.of(logits, labels, offsets, is_weighted=weights is not None)], offsets)
-        calibration = _with_initial_models(calibration, experiment)
     return Calibrated(calibration, probability_metrics(logits, labels, calibration))
 
 
@@ -71,21 +71,3 @@ def _class_weights(experiment: Experiment, dataset: Dataset | ArrivingData) -> N
     if (manifest := find_local_manifest(experiment.recipe, experiment.node.data_dir)) is not None:
         return weights_for_counts(choice, np.array(manifest.counts["train"]))
     return weights_for(choice, dataset) if len(dataset.train_labels) else None
-
-
-def _with_initial_models(calibration: Calibration, experiment: Experiment) -> Calibration:
-    """Let the calibration of a model that is continued count as its samples."""
-    earlier_samples = experiment.train.init_samples
-    if not (earlier_samples and experiment.model.init):
-        return calibration
-    initial = read(Path(experiment.model.init))
-    if initial.classes != experiment.recipe.classes[: len(initial.classes)]:
-        return calibration
-    offsets = _padded(initial.calibration.offsets, len(experiment.recipe.classes))
-    share = earlier_samples / (earlier_samples + experiment.recipe.train_samples)
-    return calibration.blended(Calibration(initial.calibration.scale, tuple(offsets.tolist())), share)
-
-
-def _padded(offsets: Sequence[float], classes: int) -> NDArray[np.float64]:
-    """Give new classes the offset of the rarest old one."""
-    return np.pad(np.array(offsets, np.float64), (0, classes - len(offsets)), constant_values=min(offsets, default=0))

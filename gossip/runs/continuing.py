@@ -89,14 +89,16 @@ def prepare_continuation(model: TrainedModel, own: Own) -> Continuation:
 
 def continued_settings(model: TrainedModel, samples: int, suggested: dict[str, Any]) -> dict[str, Any]:
     """Return the [train] settings with which the model keeps what it has learnt, given those for a new model."""
-    earlier, was_weighted = UNKNOWN_SAMPLES, bool(model.found.calibration.offsets)
+    earlier, was_weighted = UNKNOWN_SAMPLES, False
     with suppress(SpecError):
         experiment = from_canonical(model.found.spec)
-        was_weighted |= experiment.train.class_weights == "balanced"
+        was_weighted = experiment.train.class_weights == "balanced"
         if not experiment.recipe.is_own:
             earlier = experiment.recipe.train_samples + experiment.train.init_samples
     if earlier > samples:  # the larger part decides, since a few samples may be skewed by chance
-        suggested = suggested | {"class_weights": "balanced" if was_weighted else "none"}
+        # A model's offsets stand in for its weights (`inherited_calibration`), but one of 0.6.0 has none.
+        needs_weights = was_weighted and not model.found.calibration.offsets
+        suggested = suggested | {"class_weights": "balanced" if needs_weights else "none"}
     # The initial weights already have the prior that the decay stands for.
     decay = suggested.get("weight_decay", 0.0) * samples / (samples + earlier)
     return suggested | {"init_samples": earlier, "weight_decay": float(f"{decay:.2g}")}

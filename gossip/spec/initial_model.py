@@ -16,12 +16,13 @@ import msgspec
 
 from gossip.errors import SpecError
 from gossip.models.layers import Layer
-from gossip.spec.sections import ModelSpec
+from gossip.spec.sections import ModelSpec, TrainSpec
 
 if TYPE_CHECKING:
     import numpy as np
 
     from gossip.data.recipes import Recipe
+    from gossip.models.calibration import Calibration
     from gossip.models.model import Model
 
 
@@ -92,6 +93,23 @@ def start_parameters(
         return pretrained_parameters(saved_model, layers, classes).parameters
     except SpecError as error:
         raise SpecError(f"model.init = {model.init!r}: {error}") from error
+
+
+def inherited_calibration(model: ModelSpec, train: TrainSpec, recipe: Recipe) -> Calibration | None:
+    """Return the initial model's calibration if a few unweighted samples continue that model, and otherwise None.
+
+    They are too few for a new one. Training then applies its offsets, so that they still hold. An added class has 0.
+    """
+    if not (model.init and train.init_samples > recipe.train_samples and train.class_weights == "none"):
+        return None
+    from gossip.models.portable import read
+
+    saved_model = read(Path(model.init))
+    if not set(saved_model.classes) <= set(recipe.classes):
+        return None
+    offsets = dict(zip(saved_model.classes, saved_model.calibration.offsets, strict=False))
+    reordered = tuple(offsets.get(name, 0.0) for name in recipe.classes) if offsets else ()
+    return msgspec.structs.replace(saved_model.calibration, offsets=reordered)
 
 
 def initial_model_event_fields(section: ModelSpec, recipe: Recipe, model: Model) -> dict[str, Any]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -11,7 +13,7 @@ from gossip.models.freezing import frozen_parameters
 from gossip.models.interface import has_initial_weights
 from gossip.models.model import Model, build_model
 from gossip.spec import Experiment
-from gossip.spec.initial_model import start_parameters
+from gossip.spec.initial_model import inherited_calibration, start_parameters
 from gossip.training.trainer import Trainer
 
 
@@ -27,7 +29,7 @@ def build_experiment_model(experiment: Experiment, threads: int = 1) -> Model:
     """
     train = experiment.train
     recipe = experiment.recipe
-    return build_model(
+    model = build_model(
         experiment.layers,
         recipe.mean,
         recipe.std,
@@ -37,6 +39,9 @@ def build_experiment_model(experiment: Experiment, threads: int = 1) -> Model:
         frozen=frozen_parameters(experiment.layers, experiment.model.freeze),
         start=start_parameters(experiment.model, experiment.layers, recipe.classes),
     )
+    if (calibration := inherited_calibration(experiment.model, train, recipe)) is not None and calibration.offsets:
+        return replace(model, start_ratios=np.exp(np.array(calibration.offsets) / calibration.scale, dtype=np.float32))
+    return model
 
 
 def single_node_trainer(experiment: Experiment, dataset: Dataset, indices: NDArray[np.int64]) -> Trainer:

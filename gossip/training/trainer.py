@@ -41,6 +41,7 @@ from gossip.models.interface import (
     Evaluation,
     FlatModel,
     HasLayerDiagnostics,
+    HasStartRatios,
     LogitAdjustment,
     SupportsBatchRenormalisation,
     SupportsLogitAdjustment,
@@ -81,6 +82,7 @@ ACCURACY_SAMPLES_MIN = 100
 MEAN_HARM_MAX = 0.2  # a final mean is rejected if its accuracy is this much below that of the node's own model
 SAMPLED_LABELS_MAX = 10_000  # training labels that are read to compare this node's classes with the held-out ones
 HEALTH_RATE_MIN = 0.05  # share of the peak learning rate below which a step says nothing about the run's health
+START_RATIOS_WEIGHT = 0.999  # of the adjusted loss in a continued model; it must be below 1
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
 # The learning rate grows linearly with the batch size up to this multiple of the initial size, and with its square root
 # beyond that.
@@ -179,6 +181,7 @@ class Trainer:
         self._dataset = dataset
         self._swarm_held_out: dict[int, int] = {}  # the samples of each class, over all members
         self._adapt_decay()
+        self._start_ratios = model.start_ratios if isinstance(model, HasStartRatios) else None
         self._anchor = None
         if spec.init_samples and has_initial_weights(model):
             self._anchor = Anchor(model, self.x, spec.init_samples, len(dataset.train_labels))
@@ -338,10 +341,10 @@ class Trainer:
         """
         compute = self.model.loss_and_grad
         strength = 1.0 if self.retention.labels.size else self.policy.controls.renormalisation
-        if (weight := self._adjustment_weight) and self._adjusting_model and self.class_shares.ratios is not None:
+        if (adjustment := self._adjustment()) and self._adjusting_model:
             compute = partial(
                 self._adjusting_model.loss_and_grad_adjusted,
-                adjustment=LogitAdjustment(self.class_shares.ratios, weight),
+                adjustment=adjustment,
                 renormalisation=0.0 if self._renormalising_model is None else strength,
             )
         elif strength and self._renormalising_model is not None:
@@ -350,6 +353,13 @@ class Trainer:
         if self._anchor is not None:
             self._anchor.add_gradient(self.x, self.gradient)
         return loss
+
+    def _adjustment(self) -> LogitAdjustment | None:
+        if self._start_ratios is not None:
+            return LogitAdjustment(self._start_ratios, START_RATIOS_WEIGHT)
+        if (weight := self._adjustment_weight) and self.class_shares.ratios is not None:
+            return LogitAdjustment(self.class_shares.ratios, weight)
+        return None
 
     @property
     def _adjustment_weight(self) -> float:

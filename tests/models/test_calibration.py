@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from gossip.models.calibration import UNCALIBRATED, Calibration, Summary, fit, pooled_auc, probability_metrics
+from gossip.models.calibration import UNCALIBRATED, Summary, fit, pooled_auc, probability_metrics
 from gossip.protocol.interface.messages import SUMMARY_BYTES_MAX
 
 OFFSETS = np.array([0.0, -math.log(20)])
@@ -57,7 +57,3 @@ def test_metrics_match_a_calculation_by_hand() -> None:
 def test_damaged_summaries_are_skipped() -> None:
     good = Summary.of(*overconfident(50), OFFSETS, is_weighted=True).encode()
     assert not any(map(Summary.decode, (b"", good[:-1], bytes(4) + good[4:])))
-
-
-def test_blending_is_geometric_in_the_scale() -> None:
-    assert Calibration(4.0).blended(Calibration(1.0, (0.0, -2.0)), 0.5) == Calibration(2.0, (0.0, -1.0))

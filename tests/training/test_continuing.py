@@ -69,7 +69,7 @@ def test_small_table_gets_nearly_the_true_probabilities() -> None:
 
 def test_rare_class_is_found_at_its_real_risk_also_after_more_training() -> None:
     patients("old.csv", 4_000, 1, offset=-5)
-    patients("new.csv", 150, 4, offset=-5)
+    assert np.sum(patients("new.csv", 80, 4, offset=-5) == "ill") < 5
     is_ill = patients("next.csv", 5_000, 2, offset=-5) == "ill"
     for model in (train("old.csv")[0], train("new.csv", "old")[0]):
         answers, probabilities = model.predict("next.csv", warn=False)
