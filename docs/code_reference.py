@@ -23,13 +23,14 @@ API = {
     "gossip.torch": (),
     "gossip.torch.hooks": ("trainer_callback", "lightning_callback"),
     "gossip.arrays": (),
+    "gossip.keras": (),
     "gossip.rule": (),
     "gossip.codec": (),
     "gossip.codec.interface": ("Coder",),
     "gossip.errors": ("GossipError", "SpecError", "DataError", "NetworkError", "MissingExtraError", "DataWarning"),
 }
 # Users get these from a function, and never call their constructors.
-HIDDEN_CONSTRUCTORS = {"Swarm", "Experiment", "TrainedModel"}
+HIDDEN_CONSTRUCTORS = {"Swarm", "Experiment", "TrainedModel", "GossipCallback"}
 # For these classes, only the listed members are shown. The others are internal.
 MEMBERS = {
     "gossip.Conditions": "",
@@ -37,6 +38,9 @@ MEMBERS = {
     "gossip.TrainedModel": "predict, evaluate, classes, shape, backbone, columns, parameters, privacy",
     "gossip.arrays.Swarm": "params, step, ticket, folder, progress, total_steps, is_over, members, sampler, log, "
     "status, mean, score, digest, wait_for_end",
+    "gossip.keras.GossipCallback": "",
+    "gossip.keras.Swarm": "ticket, folder, progress, total_steps, is_over, members, status, mean, score, digest, "
+    "wait_for_end",
     "gossip.torch.Swarm": "ticket, folder, progress, total_steps, is_over, members, sampler, log, status, mean, "
     "score, agree_on, digest, wait_for_end, "
     "rate_scale, scales_rate, step_share, is_non_iid",

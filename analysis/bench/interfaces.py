@@ -3,7 +3,7 @@
 accuracy   Three members have different classes of MNIST. The third joins at a tenth of the run. The second is killed at
            a third, and is back at 40 %. All must end with one digest. In keras-mixed, each has another backend.
 cost       A member's time for a step and its peak memory, beside the plain loop's. It and its peer have one core each,
-           and other classes. The plain loop also runs beside a second one. Needs Linux.
+           and other classes unless --iid is given. The plain loop also runs beside a second one. Needs Linux.
 """
 
 from __future__ import annotations
@@ -85,11 +85,13 @@ def accuracy(interface: str, optimizer: str, seed: int, steps: int) -> float:
     return 100 * results[0]["accuracy"]
 
 
-def cost(interface: str, optimizer: str, parameters: int, batch: int, seconds: float, is_plain: bool) -> Row:
+def cost(
+    interface: str, optimizer: str, parameters: int, batch: int, seconds: float, is_iid: bool, is_plain: bool
+) -> Row:
     widths = [round((parameters / HIDDEN_LAYERS) ** 0.5)] * HIDDEN_LAYERS
     with temporary_folder() as folder:
-        first = Task(interface, str(folder / "0"), widths, optimizer, batch, 10**5, 1, members=2, rate_share=0.05)
-        first = replace(first, is_plain=is_plain, seconds=seconds)
+        first = Task(interface, str(folder / "0"), widths, optimizer, batch, 10**5, 1, rate_share=0.05)
+        first = replace(first, members=1 if is_iid else 2, is_plain=is_plain, seconds=seconds)
         with running(first, core=0) as process:
             ticket_file = "" if is_plain else str(folder / "0" / "ticket")
             with running(
@@ -101,14 +103,14 @@ def cost(interface: str, optimizer: str, parameters: int, batch: int, seconds: f
 def main() -> None:
     args = ArgumentParser(
         __doc__, what=Argument(choices=["accuracy", "cost"]), interfaces=subset_option(INTERFACES), optimizer="adam",
-        seeds=3, steps=4_500, parameters=10_000_000, batch=256, seconds=15.0, json=False,
+        seeds=3, steps=4_500, parameters=10_000_000, batch=256, seconds=30.0, iid=False, json=False,
     ).parse_args()  # fmt: skip
 
     def measure(interface: str) -> Row:
         if args.what == "accuracy":
             scores = [accuracy(interface, args.optimizer, seed, args.steps) for seed in range(1, args.seeds + 1)]
             return {"median": statistics.median(scores), "lowest": min(scores), "highest": max(scores)}
-        task = interface, args.optimizer, args.parameters, args.batch, args.seconds
+        task = interface, args.optimizer, args.parameters, args.batch, args.seconds, args.iid
         pairs = [(cost(*task, is_plain=True), cost(*task, is_plain=False)) for _ in range(args.seeds)]
         return {
             "plain_ms": statistics.median(1e3 * plain["step_s"] for plain, _ in pairs),

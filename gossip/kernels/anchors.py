@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
+from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, squared_norm
 from gossip.kernels.compiling import kernel
 from gossip.kernels.momentum import largest_magnitude
 
@@ -31,8 +31,8 @@ def put(levels, scales, max_level, block, values, peak):
 def step(levels, scales, max_level, blocks, values, momentum, change):
     """Move the anchors of `blocks` to `values`, and write `momentum` times their movement to `change`.
 
-    `values` and `change` are float32[n, BLOCK]. The change is 0 for a block that had no anchor. A block with non-finite
-    values loses its anchor.
+    `values` and `change` are float32[n, BLOCK]. The change is 0 for a block that had no anchor, or that has moved
+    further than its own norm. A block with non-finite values loses its anchor.
     """
     for n in range(blocks.size):
         block = blocks[n]
@@ -49,6 +49,8 @@ def step(levels, scales, max_level, blocks, values, momentum, change):
         factor = np.float32(momentum if old_scale > 0 else 0.0)
         for c in range(BLOCK):
             change[n, c] = factor * (np.float32(levels[block, c]) * new_scale - change[n, c])
+        if squared_norm(change, n) > momentum**2 * squared_norm(values, n):
+            change[n] = 0.0
 
 
 @kernel

@@ -56,3 +56,13 @@ def squared_distance(x, ref, n):
         change = x[n, c] - ref[n, c]
         total += change * change
     return total
+
+
+@kernel
+def add_to_rows(x, rows, change):
+    """Add `change`, float32[n, BLOCK], to the blocks `rows`, int32[n], of the flat vector `x`."""
+    x = in_blocks(x)
+    for n in range(rows.size):
+        row = rows[n]
+        for c in range(BLOCK):
+            x[row, c] += change[n, c]

@@ -18,6 +18,7 @@ from gossip.kernels.compiling import kernel
 
 # A direction counts as linearly dependent if less than this fraction of its norm remains after Gram-Schmidt.
 RESIDUAL_NORM_MIN = 1e-4
+NO_ORIGIN = np.zeros(0, np.float32)  # see `power_step`
 
 
 @kernel(fastmath={"reassoc", "contract"})
@@ -32,6 +33,12 @@ def dot(a, b):
 def _add_scaled(target, factor, source):
     for c in range(target.size):
         target[c] += factor * source[c]
+
+
+@kernel
+def _subtract(a, b, difference):
+    for c in range(a.size):
+        difference[c] = a[c] - b[c]
 
 
 @kernel
@@ -67,14 +74,21 @@ def add_product(shapes, x, directions, projections):
 
 
 @kernel
-def power_step(shapes, x, directions):
-    """Return Q X^T X (one power iteration), which is nearer to the leading right singular vectors of X than Q is."""
+def power_step(shapes, x, directions, origin):
+    """Return Q A^T A (one power iteration), which is nearer to the leading right singular vectors of A than Q is.
+
+    A is X less the same part of `origin`, or X itself if `origin` is empty.
+    """
     q_offset = 0
     result = np.zeros_like(directions)
     for matrix_index in range(len(shapes)):
         start, rows, columns, rank = shapes[matrix_index]
+        difference = np.empty(columns, np.float32)
         for i in range(rows):
             row = x[start + i * columns : start + (i + 1) * columns]
+            if origin.size:
+                _subtract(row, origin[start + i * columns : start + (i + 1) * columns], difference)
+                row = difference
             for offset in range(q_offset, q_offset + rank * columns, columns):
                 _add_scaled(result[offset : offset + columns], dot(row, directions[offset : offset + columns]), row)
         q_offset += rank * columns

@@ -129,8 +129,8 @@ class DeviceStore(ParameterStore):
     def rows_of(self, blocks: Blocks) -> Blocks:
         return self._open_blocks.searchsorted(blocks).astype(np.int32)
 
-    def trained(self, blocks: Blocks) -> Mask:
-        return blocks[:, None] < self.model.trained_blocks
+    def clear_untrained(self, blocks: Blocks, change: Vector) -> None:
+        change[blocks >= self.model.trained_blocks] = 0.0
 
     def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
         """Overwrite consecutive blocks. `momentum` is ignored: the user's optimizer keeps its state."""

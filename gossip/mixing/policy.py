@@ -153,8 +153,7 @@ class ExchangePolicy:
         if np.count_nonzero(failed):
             blocks = blocks[~failed]
             change = change[~failed]
-        if not self.layout.is_all_trained:
-            change *= self.layout.trained(blocks)
+        self.layout.clear_untrained(blocks, change)
         self._rule.exchange(self.rule_state, blocks, change)
 
     # -- For the trainer -----------------------------------------------------------------------------

@@ -74,7 +74,7 @@ class LowRankExchanges:
             group := self.low_rank.next_group(policy.controls.rank, max(PROJECTION_BUDGET_MIN_BYTES, blocks * BLOCK))
         ) is None:
             return b""
-        movement = x[group.span] - self._store.ref[group.span] if momentum is None else momentum[group.span]
+        movement = (x, self._store.ref) if momentum is None else (momentum, None)
         weights = policy.config.rule.weights(pending_offers, policy.rule_state.round_trip)
         # weights[0] is the mixing weight of the parameters, and weights[1] that of the momentum.
         sent_momentum = momentum if with_momentum and weights[1] else None
@@ -161,7 +161,7 @@ class LowRankExchanges:
         end = -(-span.stop // BLOCK)
         rows = x.reshape(-1, BLOCK)[first:end]
         rows_before = rows.copy() if policy.judges_low_rank else None
-        with policy.rule_state.measured.recording_changes(x):
+        with policy.rule_state.measured.recording_changes(x, slice(first, end)):
             with self._store.variances.widened(x):
                 subspace.add(x, update)
             if rows_before is None:

@@ -40,7 +40,7 @@ from gossip.codec.momentum import BlockMoments, Momentum, SquareMeans
 from gossip.codec.projections import BLOCKS_SHARE, attach_to, detach
 from gossip.errors import InvariantError
 from gossip.kernels import momentum as momentum_kernels
-from gossip.kernels.blocks import BLOCK
+from gossip.kernels.blocks import BLOCK, add_to_rows
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.outliers import Distance, rms
 from gossip.mixing.policy import ExchangePolicy
@@ -470,12 +470,10 @@ class Replica:
             self.outer_momentum.forget(blocks)
             return
         blocks = blocks[self.in_flight[blocks] == 0]  # blocks in flight made their outer step when they were offered
-        x = store.x.reshape(-1, BLOCK)
         rows = store.rows_of(blocks)
-        values = x[rows]
-        change = self.outer_momentum.step(blocks, values, momentum)
-        change *= store.trained(blocks)
-        x[rows] = np.add(values, change, out=values)
+        change = self.outer_momentum.step(blocks, store.x.reshape(-1, BLOCK).take(rows, axis=0), momentum)
+        store.clear_untrained(blocks, change)
+        add_to_rows(store.x, rows, change)
         self.on_outer_step(blocks, change)
 
     def _quantise_moments(self, moments: Moments, blocks: Blocks) -> BlockMoments | None:

@@ -80,9 +80,9 @@ class ParameterStore(ABC):
     def is_finite(self) -> bool:
         """Return whether the part of the model that the store has read is finite."""
 
-    def trained(self, blocks: Blocks) -> Mask:
-        """Mark the trainable values of these blocks: bool[n, BLOCK], or bool[n, 1] if each block is uniform."""
-        return self.layout.trained(blocks)
+    def clear_untrained(self, blocks: Blocks, change: Vector) -> None:
+        """Set `change`, float32[n, BLOCK], to 0 at the values of these blocks that no optimizer trains."""
+        self.layout.clear_untrained(blocks, change)
 
     @property
     def rule_values(self) -> Vector:

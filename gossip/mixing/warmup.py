@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from gossip.kernels import mirroring
-from gossip.kernels.blocks import BLOCK
+from gossip.kernels.blocks import BLOCK, add_to_rows
 from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.config import TrustConfig
 from gossip.mixing.replica import Replica, exchange
@@ -24,7 +24,7 @@ def warm_up() -> None:
     trust.on_gradient(ones, 1.0)
     outer_momentum = OuterMomentum(1)
     block = np.zeros(1, np.int32)
-    outer_momentum.step(block, ones[None], 0.5)
+    add_to_rows(ones, block, outer_momentum.step(block, ones[None], 0.5))
     for dtype in (np.int8, np.float32):
         outer_momentum.on_update(block, np.ones((1, BLOCK), dtype), np.ones(1, np.float32))
         trust.accepted_share(

@@ -85,12 +85,12 @@ class Disagreement:
             self._idle_steps = 0
 
     @contextmanager
-    def recording_changes(self, x: Floats) -> Iterator[None]:
-        """Record any change of the flat vector x within this context as an update."""
-        sample = x.reshape(-1, BLOCK)[:, self._sampled_columns]
+    def recording_changes(self, x: Floats, blocks: slice) -> Iterator[None]:
+        """Record any change of these blocks of the flat vector x within this context as an update."""
+        sample = x.reshape(-1, BLOCK)[blocks, self._sampled_columns]
         before = sample.copy()
         yield
-        self._update_sum += (sample - before) * self._trained_mask
+        self._update_sum[blocks] += (sample - before) * self._trained_mask[blocks]
 
     def on_steps(self, x: Floats, steps: int) -> None:
         """Record `steps` more optimizer steps on x, float32[blocks, BLOCK], and end the window if it is complete."""

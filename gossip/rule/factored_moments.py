@@ -18,6 +18,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from gossip.codec.projections import Group
+from gossip.kernels.matrix_means import average_with_outer_product, row_and_column_means
 from gossip.rule.layout import Floats
 
 # Each mean is encoded as one byte on a logarithmic scale. The code 255 stands for the largest row or column mean, and
@@ -31,8 +32,8 @@ def encode(second_moments: Floats, group: Group) -> bytes:
 
     `second_moments` is the flat vector of the whole model's second moments.
     """
-
-    return b"".join(_encode_means(matrix.mean(axis)) for matrix in _matrices(second_moments, group) for axis in (1, 0))
+    pairs = map(row_and_column_means, _matrices(second_moments, group))
+    return b"".join(_encode_means(means) for pair in pairs for means in pair)
 
 
 def average(second_moments: Floats, group: Group, factors: bytes) -> None:
@@ -43,8 +44,8 @@ def average(second_moments: Floats, group: Group, factors: bytes) -> None:
         if row_codes.any():
             rows = _VALUE_OF_CODE[row_codes]
             columns = _VALUE_OF_CODE[column_codes]
-            matrix += np.outer(rows / rows.mean() * matrix.mean(), columns / columns.mean())
-            matrix *= np.float32(0.5)
+            own_mean = row_and_column_means(matrix)[0].mean()
+            average_with_outer_product(matrix, rows / rows.mean() * own_mean, columns / columns.mean())
 
 
 def _matrices(second_moments: Floats, group: Group) -> Iterator[Floats]:

@@ -60,3 +60,9 @@ class Layout:
     def trained(self, blocks: Blocks | slice, columns: slice = slice(None)) -> NDArray[np.bool_]:
         """Return a mask, bool[blocks, columns], of the values that the optimizer trains."""
         return self._masks[:, columns][self._mask_index[blocks]]
+
+    def clear_untrained(self, blocks: Blocks, values: Floats) -> None:
+        """Set `values`, float32[n, BLOCK], to 0 where the optimizer does not train these blocks."""
+        if not self.is_all_trained:
+            rows = self._mask_index[blocks].nonzero()[0]
+            values[rows] *= self.trained(blocks[rows])

@@ -28,6 +28,7 @@ import numpy as np
 from gossip.codec.body import malformed
 from gossip.codec.projections import BYTES_MAX, HEADER, PARAMETERS_MAX, Group, Tensor, decode_floats, is_bounded
 from gossip.kernels import low_rank as kernels
+from gossip.rule import factored_moments
 from gossip.rule.layout import Floats
 
 # The parameter count of the largest model that uses low-rank averaging. In a larger model, tensors would be projected
@@ -87,7 +88,7 @@ class LowRank:
     def offer(
         self,
         x: Floats,
-        movement: Floats,
+        movement: tuple[Floats, Floats | None],
         momentum: Floats | None,
         group: Group,
         weights: tuple[float, float],
@@ -97,7 +98,7 @@ class LowRank:
 
         Args:
             x: The model.
-            movement: The momentum, or the recent change in x (A in the module's formulas), within `group.span`.
+            movement: A in the module's formulas, as a difference: the momentum and None, or x and its earlier values.
             momentum: The momentum, if it is to be projected too.
             group: The tensors to project.
             weights: The mixing weights w and w_m.
@@ -109,7 +110,8 @@ class LowRank:
         first_tensor = group.key[0]  # the key is (index of the first tensor, number of tensors, rank)
         sizes = (group.shapes[:, 2] * group.shapes[:, 3]).tolist()  # each tensor's Q has columns * rank values
         stored_directions = [self._tensor_directions(index, size) for index, size in enumerate(sizes, first_tensor)]
-        directions = kernels.power_step(group.shapes, movement, np.concatenate(stored_directions))
+        moved, origin = (kernels.NO_ORIGIN if vector is None else vector[group.span] for vector in movement)
+        directions = kernels.power_step(group.shapes, moved, np.concatenate(stored_directions), origin)
         kernels.orthonormalise(group.shapes, directions)
         # Without noise, the directions of a tensor that did not move would stay 0 forever.
         directions += np.float32(1e-3) * (self._rng.random(directions.size, np.float32) - np.float32(0.5))
@@ -278,4 +280,5 @@ def warm_up() -> None:
     member = LowRank([Tensor(0, 1, 1)], 0)
     group = member.next_group(1, BYTES_MAX)
     assert group is not None
-    member.offer(x, x, None, group, (0.0, 0.0))[1].subspace.add(x, x)  # `offer` does not run this kernel
+    factored_moments.average(x, group, factored_moments.encode(x, group))
+    member.offer(x, (x, None), None, group, (0.0, 0.0))[1].subspace.add(x, x)  # `offer` does not run this kernel

@@ -63,8 +63,6 @@ class OuterMomentum:
             self._levels = np.zeros((self._scales.size, BLOCK), np.int16)
         change = np.empty_like(values)
         anchors.step(self._levels, self._scales, LEVEL_MAX, blocks, values, float(momentum), change)
-        was_replaced = np.einsum("ij,ij->i", change, change) > momentum**2 * np.einsum("ij,ij->i", values, values)
-        change[was_replaced] = 0.0
         return change
 
     def on_update(

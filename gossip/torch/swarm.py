@@ -99,15 +99,18 @@ def hook_steps(
         )
         layers.set_strength(controls()[1], others)  # [1] is the strength of renormalisation
 
+    def after_step(stepped: Optimizer) -> None:
+        if on_step is not None and stepped is optimizers[-1]:
+            on_step()
+        if renormalise:
+            update_layers(stepped)
+
     with ExitStack() as hooks:
         hooks.callback(layers.set_strength, 0.0)
         for opt in optimizers:  # `controls()[0]` is the learning rate factor
             hooks.callback(ScaledRate(stepping_optimizer(opt), lambda: controls()[0]).remove)
-        if on_step is not None:
-            hooks.enter_context(call_after_each_step(optimizers[-1], on_step))
-        if renormalise:
-            for opt in optimizers:
-                hooks.enter_context(call_after_each_step(opt, partial(update_layers, opt)))
+        for opt in optimizers:
+            hooks.enter_context(call_after_each_step(opt, partial(after_step, opt)))
         return hooks.pop_all()
 
 

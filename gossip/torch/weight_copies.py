@@ -72,6 +72,9 @@ class WeightCopies:
 
         Optimizers create their state in the first step, and `load_state_dict` replaces it.
         """
+        if all(map(self._holds_only_parameters, self._roots)):  # saves the search in every sync of most loops
+            self._copies = {}
+            return
         refs_by_path: dict[KeyPath, list[_TensorRef]] = {}
         seen: set[int] = set()
         for number, root in enumerate(self._roots):
@@ -135,6 +138,11 @@ class WeightCopies:
             self.refresh()
             self.overwrite()
 
+    def _holds_only_parameters(self, optimizer: Any) -> bool:
+        return _is_built_in(optimizer) and all(
+            parameter in self._parameters for group in optimizer.param_groups for parameter in group["params"]
+        )
+
     def _match_to_parameters(
         self, path: KeyPath, refs: Sequence[_TensorRef], optimized_tensors: set[torch.Tensor]
     ) -> Sequence[torch.Tensor | None]:
@@ -190,6 +198,11 @@ class _SampleCache(dict[torch.Tensor, Vector]):
         return self.setdefault(tensor, strided_sample(tensor).cpu().numpy())
 
 
+def _is_built_in(optimizer: Any) -> bool:
+    """Return whether this is one of PyTorch's optimizers, which write no copy back."""
+    return type(optimizer).__module__.startswith("torch.optim.")
+
+
 def _could_be_copy(ref: _TensorRef, parameter: torch.Tensor) -> bool:
     tensor = ref.tensor
     is_flattened = ref.owner is not None and tensor.shape == (parameter.numel(),)
@@ -215,8 +228,7 @@ def _find_tensors(
     seen.add(id(value))
     items: Iterable[tuple[Any, Any]] = ()
     if not depth or isinstance(value, Optimizer) or hasattr(type(value), "zero_grad"):
-        # PyTorch's optimizers write no copy back, but a wrapper may keep one in their state.
-        is_built_in = not depth and type(value).__module__.startswith("torch.optim.")
+        is_built_in = not depth and _is_built_in(value)  # a wrapper may keep a copy in such an optimizer's state
         value = {} if isinstance(value, nn.Module) else getattr(value, "__dict__", {})
         owner = None
         items = [("param_groups", value["param_groups"])] if is_built_in else value.items()

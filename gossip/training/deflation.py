@@ -94,7 +94,7 @@ class Deflation:
         new_sums = np.float32(AVERAGE_DECAY) * sums
         with np.errstate(over="ignore", invalid="ignore"):
             for shape, span, _ in self._iter_bands(serve_exchanges):
-                new_sums[span] += kernels.power_step(shape, gradient, probes[span])
+                new_sums[span] += kernels.power_step(shape, gradient, probes[span], kernels.NO_ORIGIN)
         if np.isfinite(new_sums).all():
             sums[:] = new_sums
             kernels.orthonormalise(self._shapes, new_sums)

@@ -201,7 +201,11 @@ def test_layout_masks_untrained_values() -> None:
     expected = np.ones(6 * BLOCK, bool)
     for span in spans:
         expected[span] = False
-    assert np.array_equal(Layout(6, spans).trained(slice(None)).ravel(), expected)
+    layout = Layout(6, spans)
+    assert np.array_equal(layout.trained(slice(None)).ravel(), expected)
+    values = np.ones((6, BLOCK), np.float32)
+    layout.clear_untrained(np.arange(6, dtype=np.int32), values)
+    assert np.array_equal(values.ravel(), expected)
 
 
 def test_the_manual_gives_every_setting_with_its_default() -> None:

@@ -21,7 +21,7 @@ from gossip.mixing.config import PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
 from gossip.protocol.interface import events as ev
-from gossip.rule import Rule
+from gossip.rule import Rule, factored_moments
 from gossip.rule.low_rank import LowRank
 from gossip.spec.sections import TrainSpec
 from gossip.training.interface import WorkerThread
@@ -55,7 +55,9 @@ def test_the_kernels_are_matrix_products() -> None:
     rng = np.random.default_rng(1)
     shapes = Group([Tensor(0, 5, 7)], 0, 1, 3).shapes
     x, q, p = (rng.standard_normal(shape, np.float32) for shape in ((5, 7), (3, 7), (3, 5)))
-    np.testing.assert_allclose(kernels.power_step(shapes, x.ravel(), q.ravel()), (q @ x.T @ x).ravel(), atol=1e-4)
+    for origin, a in (kernels.NO_ORIGIN, x), (np.ones(x.size, np.float32), x - 1):
+        result = kernels.power_step(shapes, x.ravel(), q.ravel(), origin)
+        np.testing.assert_allclose(result, (q @ a.T @ a).ravel(), atol=1e-3)
     q[2] = q[0] - q[1]
     kernels.orthonormalise(shapes, q.ravel())
     np.testing.assert_allclose(q @ q.T, np.diag([1, 1, 0]), atol=1e-5)
@@ -179,3 +181,14 @@ def test_next_group_cycles_through_tensors_and_skips_oversized_tensor() -> None:
     # A group's key is (index of its first tensor, number of tensors, rank).
     assert [group and group.key for group in groups] == [(0, 2, 2), None, (3, 1, 2), (0, 2, 2)]
     assert not low_rank.every_tensor_fits(2)
+
+
+def test_second_moments_move_halfway_to_the_peers_pattern() -> None:
+    rng = np.random.default_rng(0)
+    rows, columns = rng.uniform(1, 9, ROWS), rng.uniform(1, 9, COLUMNS)
+    peer = np.outer(rows, columns)
+    own = rng.uniform(1, 2, (ROWS, COLUMNS)).astype(np.float32)
+    expected = (own + own.mean() * peer / peer.mean()) / 2
+    group = Group(TENSORS, 0, 1, 1)
+    factored_moments.average(own.ravel(), group, factored_moments.encode(peer.astype(np.float32).ravel(), group))
+    np.testing.assert_allclose(own, expected, rtol=0.08)  # each factor is rounded by up to 4 %

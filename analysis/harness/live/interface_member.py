@@ -54,7 +54,7 @@ class Loop:
     def __init__(self, task: Task) -> None:
         self.task = task
         data = cached_dataset("mnist")
-        rows = np.flatnonzero(np.asarray(data.train_labels[:20_000]) % task.members == task.number)
+        rows = np.flatnonzero(np.asarray(data.train_labels[:20_000]) % task.members == task.number % task.members)
         self.inputs = np.asarray(data.train_images[rows], np.float32).reshape(-1, 784) / 255
         self.labels = np.asarray(data.train_labels[rows], np.int32)
         self.rate = RATES[task.optimizer] * task.rate_share
