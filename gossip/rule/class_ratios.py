@@ -15,3 +15,11 @@ def class_ratios(own: NDArray[np.float64], swarm: NDArray[np.float64]) -> NDArra
     """
     ratios = np.divide(own / own.sum(), swarm / swarm.sum(), out=np.ones(len(own)), where=swarm > 0)
     return np.where(own > 0, ratios, RATIO_MIN).astype(np.float32)
+
+
+def exclusivity(own: NDArray[np.float64], swarm: NDArray[np.float64], members: float) -> float:
+    """Return the chance that a sample of one of a member's classes is its own, given the counts as above.
+
+    `members` is the swarm's weight as a multiple of this member's.
+    """
+    return min(1.0, float(own @ class_ratios(own, swarm) / own.sum()) / members)

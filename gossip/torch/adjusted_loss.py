@@ -9,7 +9,7 @@ from torch import nn
 
 from gossip.errors import SpecError
 from gossip.rule import Rule
-from gossip.rule.class_ratios import class_ratios
+from gossip.rule.class_ratios import class_ratios, exclusivity
 
 
 class AdjustedLoss(nn.Module):
@@ -22,15 +22,24 @@ class AdjustedLoss(nn.Module):
         labels: The class indices of all of this member's training samples.
         shares: Each class's share, or its number of samples, in the data of all members together. Defaults to equal
             shares.
+        members: About how many members take part. It defaults to the fewest that these shares allow, which gives the
+            weakest correction.
         label_smoothing: As for `nn.CrossEntropyLoss`.
-        weight: The weight of the logit-adjusted loss, from 0 to 1. The plain loss has the rest.
+        weight: The weight of the logit-adjusted loss, from 0 to 1. The plain loss has the rest. By default it is a
+            half, and less if the member is nearly alone with its classes, which only the plain loss separates.
 
     Raises:
         SpecError: If an argument is not as described.
     """
 
     def __init__(
-        self, labels: Any, shares: Any = None, *, label_smoothing: float = 0.0, weight: float = Rule.logit_adjustment
+        self,
+        labels: Any,
+        shares: Any = None,
+        *,
+        members: float = 1,
+        label_smoothing: float = 0.0,
+        weight: float | None = None,
     ) -> None:
         super().__init__()
         indices = _as_vector("labels", labels, "the class index of each of this member's training samples")
@@ -40,14 +49,17 @@ class AdjustedLoss(nn.Module):
         self._shares = None if shares is None else _as_vector("shares", shares, "a number for each class").double()
         if self._shares is not None and not (self._shares.isfinite().all() and self._shares.min() > 0):
             raise SpecError(f"shares={shares!r:.60}: expected a number above 0 for each class")
-        for name, value in (("label_smoothing", label_smoothing), ("weight", weight)):
+        for name, value in (("label_smoothing", label_smoothing), ("weight", 0 if weight is None else weight)):
             if not (isinstance(value, int | float) and 0 <= value <= 1):
                 raise SpecError(f"{name}={value!r:.60}: expected a number from 0 to 1")
+        if not (isinstance(members, int | float) and members >= 1):
+            raise SpecError(f"members={members!r:.60}: expected a number from 1")
         self._smoothing = label_smoothing
-        self._weight = weight
-        self._ratios = torch.zeros(
-            0
-        )  # not a buffer, so that it is neither saved with the model nor compared with peers
+        self._members = members
+        self._given_weight = weight
+        self._weight = 0.0
+        # Not a buffer, so that it is neither saved with the model nor compared with peers.
+        self._ratios = torch.zeros(0)
 
     def forward(self, logits: Any, labels: torch.Tensor, num_items_in_batch: Any = None) -> torch.Tensor:
         """Return the mean loss of a batch.
@@ -90,6 +102,9 @@ class AdjustedLoss(nn.Module):
                 raise SpecError(f"shares has {len(shares)} numbers: expected {classes}, one for each logit")
             counts = nn.functional.pad(self._counts, (0, classes - len(self._counts)))
             self._ratios = torch.from_numpy(class_ratios(counts.numpy(), shares.numpy()))
+            members = max(self._members, float(self._ratios.max()))  # nobody has more than all samples of a class
+            weight = min(Rule.logit_adjustment, 1 - exclusivity(counts.numpy(), shares.numpy(), members))
+            self._weight = weight if self._given_weight is None else self._given_weight
         self._ratios = self._ratios.to(logits)
         return self._ratios
 

@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from gossip.data.store import Dataset
 from gossip.protocol.interface.class_balance import WEIGHTED_SAMPLES_MIN
 from gossip.protocol.interface.events import SetSwarmClasses
-from gossip.rule.class_ratios import class_ratios
+from gossip.rule.class_ratios import class_ratios, exclusivity
 from gossip.spec.class_counts import decay_for, weights_for_counts
 
 Counts = NDArray[np.float64]  # samples of each class
@@ -132,7 +132,7 @@ class ClassShares:
                 ratios = class_ratios(own * self._own_weights * self.draw_factors, swarm * self._swarm_weights)
             # Class weights that rest on a few held-out samples could make a ratio larger than is possible.
             self.ratios = np.minimum(ratios, np.float32(self._members))
-            self.exclusivity = min(1.0, float(own @ class_ratios(own, swarm) / own.sum()) / self._members)
+            self.exclusivity = exclusivity(own, swarm, self._members)
 
     def _count(self, labels: NDArray[np.uint16]) -> Counts:
         return np.bincount(labels, minlength=self._classes)[: self._classes].astype(np.float64)

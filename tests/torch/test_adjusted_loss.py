@@ -24,13 +24,21 @@ LABELS = [0, 0, 0, 1]
 @pytest.mark.parametrize("labels", [LABELS, np.array(LABELS, np.uint16), torch.tensor(LABELS)], ids=type)
 def test_gradient_is_that_of_the_built_in_trainer(labels: Any) -> None:
     biases = torch.tensor([0.3, -1.0, 2.0], requires_grad=True)
-    AdjustedLoss(labels, [10, 20, 10], label_smoothing=0.1)(biases.expand(4, 3), torch.tensor(LABELS)).backward()
+    loss = AdjustedLoss(labels, [10, 20, 10], members=8, label_smoothing=0.1)
+    loss(biases.expand(4, 3), torch.tensor(LABELS)).backward()
     model = build_model(resolve_layers(["dense classes"], (1, 1, 1), 3), (0.0,), (1.0,), smoothing=0.1)
     x, gradient = np.zeros((2, model.dim), np.float32)
     x[-3:] = biases.detach().numpy()
     adjustment = LogitAdjustment(np.array([3.0, 0.5, 1e-9], np.float32), 0.5)
     model.loss_and_grad_adjusted(x, np.zeros((4, 1, 1, 1), np.uint8), np.array(LABELS), gradient, adjustment)
     np.testing.assert_allclose(biases.grad, gradient[-3:], atol=1e-6)
+
+
+@pytest.mark.parametrize(("members", "weight"), [(1, 0.0), (2, 0.0), (3, 1 / 3), (20, 0.5)])
+def test_member_that_may_be_alone_with_its_classes_keeps_the_plain_loss(members: int, weight: float) -> None:
+    logits, labels = torch.tensor([[1.0, 2.0, 3.0, 0.0]] * 2, requires_grad=True), torch.tensor([0, 1])
+    expected = AdjustedLoss(labels, weight=weight)(logits, labels).item()
+    assert AdjustedLoss(labels, members=members)(logits, labels).item() == pytest.approx(expected)
 
 
 def test_evaluation_gets_the_plain_loss_also_for_classes_that_the_member_lacks() -> None:
