@@ -31,9 +31,9 @@ from notebooks.stored import stale_notebooks
 from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, process_pool, run_script
 from harness.plots import save_figure
 from harness.quick import command as quick
-from harness.tables import bandwidth_plot, curve_plot, documents, race_plot, rows
+from harness.tables import bandwidth_plot, curve_plot, documents, race_plot, range_plot, rows
 from harness.tables.benchmark import Benchmark, Case, matches
-from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES, LANGUAGE_MODEL, RACE, RESNET
+from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES, HEALTHY, LANGUAGE_MODEL, RACE, RESNET
 
 sys.path.append(str(Path(__file__).parent / "bench"))
 
@@ -50,6 +50,16 @@ PLOTS = (
         LANGUAGE_MODEL,
         "language-model.png",
         partial(curve_plot.figure, LANGUAGE_MODEL, "distilgpt2 with LoRA", "steps", "held-out loss on all texts"),
+    ),
+    (
+        HEALTHY,
+        "healthy.png",
+        partial(
+            range_plot.figure,
+            HEALTHY,
+            {"accuracy, %": "with the defence", "without the defence": "without it"},
+            "accuracy, %",
+        ),
     ),
 )
 

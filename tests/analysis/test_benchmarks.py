@@ -33,7 +33,13 @@ def test_a_document_agrees_with_the_rows(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
     assert text == documents.regenerate(path), "run `python analysis/run.py`"
     blocks = {name for _, name, _ in documents.BLOCK.findall(text)}
-    assert blocks == ({"headlines"} if path.name == "README.md" else set(catalog.BENCHMARKS))
+    assert blocks == set(documents.SUMMARIES if path.name == "README.md" else catalog.BENCHMARKS)
+
+
+def test_every_folded_table_has_a_picture() -> None:
+    sections = documents.DOCUMENTS[1].read_text(encoding="utf-8").split("\n## ")
+    folded = [section for section in sections if "<details>" in section]
+    assert folded and all("](results/" in section for section in folded)
 
 
 @FOR_EACH_TABLE

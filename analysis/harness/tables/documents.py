@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from harness.cli import markdown_table
 from harness.tables import frontier_plot, rows
 from harness.tables.benchmark import Benchmark
-from harness.tables.catalog import BENCHMARKS, BYTES, LANGUAGE_MODEL, RESNET, SPEED
+from harness.tables.catalog import BENCHMARKS, BYTES, LANGUAGE_MODEL, RACE, RACE_METHODS, RACE_SCENARIOS, RESNET, SPEED
 from harness.tasks.resnet import UPLOAD_CAP
 
 if TYPE_CHECKING:
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 DOCUMENTS = (rows.CHECKOUT / "README.md", rows.CHECKOUT / "analysis" / "RESULTS.md")
 NOT_REACHED = "not reached"  # stands for the infinite cost of a run that missed its target
+OPEN_LINES_MAX = 12  # a longer table is folded, and its section has a picture
 # Matches a generated section of a document, and captures its opening marker, its name and its closing marker.
 BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
@@ -117,12 +118,48 @@ def headlines() -> str:
     return "\n".join(f"- {sentence}" for sentence in sentences)
 
 
+def race_summary() -> str:
+    """Return README.md's sentences on the result of the race."""
+    own = "gossip, PyTorch"
+    rivals = [method for method in RACE_METHODS if not method.startswith("gossip")]
+
+    def median(scenario: str, method: str, column: str) -> float:
+        return statistics.median(cell_values(RACE, f"{scenario}: {method}", column))
+
+    def span(values: Sequence[float], spec: str) -> str:
+        return " to ".join(dict.fromkeys(format(value, spec) for value in (min(values), max(values))))
+
+    def ratios(column: str) -> list[float]:
+        fastest = {name: min(rivals, key=lambda rival: median(name, rival, "seconds")) for name in RACE_SCENARIOS}
+        return [median(name, own, column) / median(name, rival, column) for name, rival in fastest.items()]
+
+    def stalls(methods: Sequence[str]) -> list[float]:
+        return [median(name, method, "longest stall, s") for name in RACE_SCENARIOS for method in methods]
+
+    return (
+        f"With the same PyTorch optimizer, gossip takes {span(ratios('seconds'), '.2f')} times as long as the fastest "
+        f"rival, and sends {span(ratios('MB'), '.1f')} times its bytes. Its longest pause is "
+        f"{span(stalls([own]), '.1f')} s, and the rivals' {span(stalls(rivals), '.1f')} s."
+    )
+
+
+def folded_if_long(benchmark: Benchmark) -> str:
+    """Return the benchmark's table, inside a closed HTML element if it has more than OPEN_LINES_MAX lines."""
+    if len(benchmark.lines) <= OPEN_LINES_MAX:
+        return table(benchmark)
+    lines, origin = table(benchmark).rsplit("\n\n", 1)
+    return f"<details>\n<summary>All {len(benchmark.lines)} lines</summary>\n\n{lines}\n\n</details>\n\n{origin}"
+
+
+SUMMARIES = {"headlines": headlines, "race-summary": race_summary}  # the generated blocks of README.md
+
+
 def regenerate(document: Path) -> str:
     """Return the document's text, with its generated blocks rebuilt from the stored rows."""
 
     def block(match: re.Match[str]) -> str:
         opening, name, closing = match.groups()
-        content = headlines() if name == "headlines" else table(BENCHMARKS[name])
+        content = SUMMARIES[name]() if name in SUMMARIES else folded_if_long(BENCHMARKS[name])
         return f"{opening}\n{content}\n\n{closing}"
 
     return BLOCK.sub(block, document.read_text(encoding="utf-8"))
