@@ -149,6 +149,7 @@ def test_step_inside_mean_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("long_loop_timeouts")
 def test_saved_member_resumes_with_its_parameters_and_progress(xp: Any, tmp_path: Path) -> None:
     with join(params := model(xp), tmp_path / "run", steps=100) as swarm:
         for _ in range(50):

@@ -16,6 +16,7 @@ OF_BACKENDS = "small-adam or streamed-adam or newcomer or factor or single_membe
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)  # for up to two dozen tests, each of which has the usual limit
 @pytest.mark.parametrize(
     ("backend", "selection"),
     [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +15,7 @@ import numpy as np
 import pytest
 from keras import callbacks, layers
 from linear_members import TRUTH, X, initial_weight, keras_model
+from patience import TIMEOUT_S
 
 import gossip.keras
 from gossip.errors import GossipError, SpecError
@@ -89,9 +91,13 @@ def test_schedules_follow_the_swarm(tmp_path: Path) -> None:
     """Each member makes half of the steps."""
 
     def run(number: int, hooks: list[Any]) -> Any:
+        def count_steps(epoch: int, logs: Any) -> None:
+            if not hooks[0].swarm._node.is_over:  # a step that overlaps with the run's end may never be counted
+                hooks[0].swarm._flush_step_count()
+
         model = keras_model(initial_weight(), keras.optimizers.SGD(1.0))
         epochs: list[int] = []
-        count = callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: hooks[0].swarm._flush_step_count())
+        count = callbacks.LambdaCallback(on_epoch_end=count_steps)
         fit(model, *hooks, count, callbacks.LearningRateScheduler(lambda epoch, rate: epochs.append(epoch) or rate))
         return epochs
 
@@ -131,10 +137,21 @@ def test_members_lower_their_rates_and_stop_together(tmp_path: Path) -> None:
         assert history["learning_rate"][18] == 1 and history["learning_rate"][-1] == 0.5 and len(history["loss"]) > 28
 
 
-def test_member_without_enough_epochs_waits_for_the_final_model(tmp_path: Path) -> None:
+def test_member_without_enough_epochs_waits_for_the_final_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The last third of the run begins only once that member waits. A shorter wait would get no warning."""
+    is_waiting = threading.Event()
+    wait_for_end = gossip.keras.Swarm.wait_for_end
+    monkeypatch.setattr(gossip.keras.Swarm, "wait_for_end", lambda swarm: is_waiting.set() or wait_for_end(swarm))
+
+    def hold_third_epoch(epoch: int, logs: Any) -> None:
+        assert epoch < 2 or is_waiting.wait(TIMEOUT_S)
+
     def run(number: int, hooks: list[Any]) -> Any:
         model = keras_model(initial_weight(), keras.optimizers.SGD(1.0))
-        history = fit(model, *hooks, epochs=2 if number else 100, validation_data=(X, Y))
+        hold = callbacks.LambdaCallback(on_epoch_begin=hold_third_epoch)
+        history = fit(model, *hooks, hold, epochs=2 if number else 100, validation_data=(X, Y))
         return history["val_loss"][-1]
 
     with pytest.warns(UserWarning, match="ran out of epochs"):

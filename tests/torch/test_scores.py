@@ -93,13 +93,18 @@ def run_pair(train: Callable[[int, Any, Callable[[], None]], Any], make_callback
     callbacks = [make_callback(folder=folder / "a", **options)]
     start = Barrier(2)
     swarms: dict[int, Any] = {}
+    first_steps = 0  # those of the first member, before the second one's last step
 
     def before_step(member: int) -> None:
+        nonlocal first_steps
         if member not in swarms:
             swarms[member] = callbacks[member].swarm
             wait_until(lambda: swarms[member].members == 2)
             start.wait(60)
         time.sleep(0.005 + 0.01 * member)
+        if member == 1:  # if it went on while the first one stalls, it would pool its loss with an outdated, lower one
+            wait_until(lambda: swarms[0]._trainer.steps > first_steps or swarms[1].is_over)
+            first_steps = swarms[0]._trainer.steps
 
     with ThreadPoolExecutor(2) as pool:
         runs = [pool.submit(train, 0, callbacks[0], lambda: before_step(0))]
