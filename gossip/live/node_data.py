@@ -231,13 +231,14 @@ def open_data(
     Raises:
         DataError: If the data are missing, do not fit the swarm, or cannot be written.
         NetworkError: If a download from the members fails.
-        SpecError: If the swarm trains a PyTorch model.
+        SpecError: If users' own loops train the swarm's model.
     """
     recipe = experiment.recipe
     data_dir = experiment.node.data_dir
     if experiment.model.torch:
         raise SpecError(
-            "this swarm trains a PyTorch model: join it with gossip.torch.join, in that model's own program"
+            "this swarm's members train with a program of their own: join it from that program, with "
+            "gossip.torch.join, gossip.arrays.join or gossip.keras.callback"
         )
     if recipe.is_own:
         own = own or (Own(data=Path(data_dir)) if data_dir else None)

@@ -364,7 +364,7 @@ class LoopMember:
 
     @property
     def step_share(self) -> float:
-        """The factor that the averaging algorithm applies to the next step's learning rate; 1 with IID data.
+        """The factor that the averaging algorithm applies to the next step's learning rate.
 
         It includes the weight of this member's data, but not the factor that `scaling="members"` applies.
         """
