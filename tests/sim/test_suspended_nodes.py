@@ -91,15 +91,19 @@ def test_isolated_member_adopts_swarms_run_time_on_reconnect() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wake_at", [0.84, 0.86, 0.88, 0.9])
-def test_waking_members_end_the_run_for_nobody(wake_at: float) -> None:
-    names, total = "abcdefg", 7 * 60 * 640
-    swarm = start_swarm(names, samples_total=total)
+@pytest.mark.parametrize("seed", [0, 1, 4])
+def test_waking_members_end_the_run_for_nobody(seed: int) -> None:
+    """A waking member has old, relayed statuses of other sleepers, and must not credit them with the time since."""
+    timing, steps = Timing(step_s=0.25), 760
+    swarm = SimSwarm(seed, SwarmSettings(samples_total=32 * steps), NetworkModel(delay_s=0.01, jitter_s=0.01))
+    for name in "abcdefg":
+        swarm.add(name, () if name == "a" else ("a",), timing, lambda machine: SuspendableWorkers(swarm, machine))
+    swarm.run(6 + seed / 10)
     awake = swarm.nodes["g"].node.progress
-    for number, name in enumerate("abc"):
-        swarm.pause(name, (wake_at + 0.02 * number - awake.fraction) * total / (4 * 640))
-    swarm.run(200, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
-    assert sum(trained_s(swarm, name) for name in names) * 640 > 0.98 * total
+    for name, wake_at in zip("abc", (0.86, 0.88, 0.9), strict=True):
+        swarm.pause(name, (wake_at - awake.fraction) * steps * timing.step_s / 4)
+    assert swarm.run(200, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
+    assert sum(node.node.lifecycle.last_report.steps for node in swarm.nodes.values()) > 0.98 * steps
 
 
 def test_member_with_own_data_ends_when_its_only_peer_ends() -> None:

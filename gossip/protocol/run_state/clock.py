@@ -1,8 +1,8 @@
 """Maintains one member's *progress estimate*: the total samples that all members have trained on, and the run time.
 
 Each member gossips a *status* with its own sample count, its speed, and its progress estimate. The total is the sum of
-all members' counts, including members that have died or left. Counts only grow and cover only finished steps, so a
-delayed message can make the total lag, but cannot make it too high.
+all members' counts, including members that have died or left. Counts cover only finished steps, and are
+extrapolated between statuses. So after a crash, the total is too high by the few seconds until that is detected.
 
 Two rules protect the estimate against false reports:
 
@@ -378,6 +378,7 @@ class ProgressEstimator:
             jump_s = min(behind_s, self._frozen_s)
             local_value += jump_s
             self._frozen_s -= jump_s
+            self._contributions.skipped_to_s = local_value
         correction = _correction_to(
             local_value, lower_median((local_value, *peer_run_times)), RUN_DEAD_BAND_S + self.queued_s, elapsed_s
         )

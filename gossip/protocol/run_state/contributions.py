@@ -67,6 +67,7 @@ class Contributions:
     def __init__(self, membership: Membership) -> None:
         self.samples = self.per_s = 0.0  # sums over all other members, including dead and departed members
         self.run_s = 0.0  # the run time; ProgressEstimator sets it before each call
+        self.skipped_to_s = 0.0  # the run time to which we last jumped, after a time in which we heard nothing
         self.median_per_s = 0.0  # the lower median of all speeds; 0 while it is unknown
         self._membership = membership
         self._entries: dict[bytes, _Entry] = {}
@@ -173,14 +174,14 @@ class Contributions:
 
         For a first-hand status, this is the time since it arrived. For a relayed status, it is how far the run time in
         the status is behind our run time. A member that has returned was not training while it counted as dead, so
-        that time is left out.
+        that time is left out. So is the time that we have missed ourselves, since the member may have missed it too.
         """
         since_arrival_s = max(0.0, now - member.heard_at)
         entry = self._entries.get(member.key)
         limit_s = min(self._extrapolation_limit_s, now - member.returned_at)
         if member.is_first_hand or (entry is not None and not entry.is_run_time_in_sync):
             return min(limit_s, since_arrival_s)
-        lag_s = min(self.run_s - member.status.run_s, since_arrival_s + RELAY_MAX_S)
+        lag_s = min(self.run_s - max(member.status.run_s, self.skipped_to_s), since_arrival_s + RELAY_MAX_S)
         return min(limit_s, max(since_arrival_s, lag_s))
 
     def _is_stepping(self, member: Member) -> bool:
