@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import keras
@@ -32,6 +34,10 @@ class Backend:
     def wait(self, variable: Any) -> None:
         """Wait until the last step has computed the values."""
 
+    def attached(self) -> AbstractContextManager[None]:
+        """Return a context within which `write` reaches the next step of `fit`."""
+        return nullcontext()
+
 
 class TorchBackend(Backend):
     def read(self, variable: Any) -> NDArray[Any]:
@@ -45,7 +51,8 @@ class TorchBackend(Backend):
 class JaxBackend(Backend):
     """During an epoch, `fit` empties the variables, and passes lists of their values from step to step.
 
-    Reading a callback's `model` moves all values back, which is too slow for every step. So we use those lists.
+    Reading a callback's `model` moves all values back, which is too slow for every step. So we use those lists. The
+    model holds only copies of them, for its callbacks, so a write goes to both.
     """
 
     def __init__(self, model: Any) -> None:
@@ -58,6 +65,27 @@ class JaxBackend(Backend):
             "optimizer_variables": getattr(getattr(model, "optimizer", None), "variables", []),
         }
         self._places = {id(variable): (name, n) for name in lists for n, variable in enumerate(lists[name])}
+        self._names = list(lists)  # in the order of a step's state
+        self._next_state: dict[str, list[Any]] = {}  # the lists that `fit` will pass to its next step
+
+    @contextmanager
+    def attached(self) -> Iterator[None]:
+        model = self._model
+        plain_function = model.train_function
+
+        def train_function(state: Any, batches: Any) -> Any:
+            logs, state = plain_function(state, batches)
+            state = tuple(map(list, state))
+            self._next_state = dict(zip(self._names, state, strict=False))
+            return logs, state
+
+        model.train_function = train_function
+        try:
+            yield
+        finally:
+            self._next_state = {}
+            if model.train_function is train_function:  # else the model was compiled again, after Ctrl-C
+                model.train_function = plain_function
 
     def read(self, variable: Any) -> NDArray[Any]:
         return np.asarray(self._value(variable))
@@ -68,6 +96,8 @@ class JaxBackend(Backend):
             variable.assign(like(variable.value, values))
         else:
             arrays[number] = like(arrays[number], values)
+            if next_arrays := self._next_state.get(self._places[id(variable)][0]):
+                next_arrays[number] = arrays[number]
 
     def wait(self, variable: Any) -> None:
         self._value(variable).block_until_ready()

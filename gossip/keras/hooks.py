@@ -146,6 +146,7 @@ class _Fit(TrainerMembership[Swarm]):
         self._epoch_schedules = EpochSchedules(decisions, call.callbacks, first_epoch, run_epochs)
         self._rates = Rates(model, epochs * batches, total, swarm.own_steps)
         decisions.hooks.enter_context(self._rates.attached())
+        decisions.hooks.enter_context(swarm.backend.attached())
         _fits[id(model)] = self
         decisions.hooks.callback(_fits.pop, id(model))
         decisions.hooks.callback(LoopWatch(call.frame, lambda: self.leave(KeyboardInterrupt)).stop)

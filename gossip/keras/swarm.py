@@ -70,6 +70,7 @@ class Swarm(LoopMember):
         previous_member = _departed_members.pop(model, None)
         super().__init__(exchanged, options, steps or 0, name, None if progress else previous_member, scaling)
         self._keras_model = model
+        self.backend = variables.backend
         self._others_steps = round(super().progress * self.total_steps) - self.own_steps  # until this member joined
         variables.flush()
 

@@ -59,6 +59,7 @@ class ModelVariables:
     """What a member exchanges. Raises SpecError if the model is not built, or has nothing to train.
 
     Attributes:
+        backend: Reads and writes them.
         weights: The trained variables, and the running statistics of trainable layers.
         squares: Adam's second moments, if one optimizer has them for all trained variables.
         momentum: Likewise SGD's momentum.
@@ -76,7 +77,7 @@ class ModelVariables:
         # TensorFlow would build it in the first step.
         if len(optimizers) == 1 and getattr(model, "optimizer", None) is not None and not model.optimizer.built:
             model.optimizer.build(model.trainable_variables)
-        self._backend = backend = find_backend(model)
+        self.backend = backend = find_backend(model)
         layers = _named_layers(model)
         has_trained = any(int(optimizer.iterations.numpy()) for optimizer in optimizers if optimizer.built)
         found = list(_named_variables(model, layers, has_trained))
@@ -111,7 +112,7 @@ class ModelVariables:
             moments = dict(zip(owners, getattr(optimizer, attribute, ()), strict=False))
             if all(moments.get(id(variable)) is not None for variable in trained):
                 names = list(map(str, range(len(trained))))
-                return Variables(names, [moments[id(variable)] for variable in trained], self._backend)
+                return Variables(names, [moments[id(variable)] for variable in trained], self.backend)
         return None
 
 

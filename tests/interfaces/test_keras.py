@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import threading
 import time
@@ -85,6 +86,33 @@ def test_single_member_trains_as_keras_would_and_leaves_no_trace(tmp_path: Path,
     for trained in (model, keras.saving.load_model(tmp_path / "model.keras")):
         assert np.allclose(trained.get_weights()[0], plain.get_weights()[0], atol=1e-4)
     assert not {"train_step", "apply"} & {*vars(model), *vars(model.optimizer)}
+
+
+def test_updates_reach_the_model_within_an_epoch(tmp_path: Path) -> None:
+    """Member 1 learns only from its peer. No callback reads `self.model`, which would make Keras reload its state."""
+    losses: list[float] = []
+    deadline = time.monotonic() + TIMEOUT_S
+
+    def has_learnt() -> bool:
+        return bool(losses) and losses[-1] < 0.8 * losses[0]
+
+    def run(number: int, hooks: list[Any]) -> None:
+        model = keras_model(initial_weight(), keras.optimizers.SGD(0.0 if number else 1.0))
+
+        def after_batch(batch: int, logs: Any) -> None:
+            if number:
+                losses.append(float(logs["loss"]))
+            while not losses and time.monotonic() < deadline:  # member 1's first loss is that of the initial weights
+                hooks[0].swarm.members  # noqa: B018
+                time.sleep(0.005)
+            time.sleep(0.005)
+            model.stop_training = has_learnt() or time.monotonic() > deadline
+
+        watch = callbacks.LambdaCallback(on_train_batch_end=after_batch)
+        model.fit(((X, Y) for _ in itertools.count()), verbose=0, shuffle=False, callbacks=[*hooks, watch])
+
+    fit_pair(tmp_path, run, steps=10**6)
+    assert has_learnt()
 
 
 def test_schedules_follow_the_swarm(tmp_path: Path) -> None:
