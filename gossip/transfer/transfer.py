@@ -203,7 +203,8 @@ class ModelTransfer:
                 own_values = own(blocks)
                 # The squared distance to the download is our own squared error plus noise^2. So our own error is the
                 # smaller of the two if that distance is below 2 noise^2.
-                is_own_more_accurate = np.square(own_values - values).mean(1) < 2 * np.square(noise)
+                with np.errstate(over="ignore"):  # a diverged model is infinitely far away
+                    is_own_more_accurate = np.square(own_values - values).mean(1) < 2 * np.square(noise)
                 values[is_own_more_accurate] = own_values[is_own_more_accurate]
             self.replica.load(blocks, values, range_codes, momentum, None if own is None else noise)
         self.replica.policy.forget_distances()

@@ -116,6 +116,15 @@ def test_accepted_download_has_each_donors_fragments(new_endpoint: NewEndpoint) 
     assert np.abs(newcomer.x - expected).max() < ERROR_MAX and np.array_equal(newcomer.x, compared)
 
 
+@pytest.mark.filterwarnings("error")
+def test_download_replaces_a_diverged_model_without_a_warning(new_endpoint: NewEndpoint) -> None:
+    diverged, donor = new_endpoint(1e25), new_endpoint(1.0)
+    diverged.fetch(donor, A)
+    diverged.compare(A)
+    diverged.accept()
+    assert np.abs(diverged.x - donor.x).max() < ERROR_MAX
+
+
 def test_loss_without_a_donor_uses_untrained_values_for_that_donors_fragments(new_endpoint: NewEndpoint) -> None:
     newcomer, donor = new_endpoint(0.0), new_endpoint(1.0)
     newcomer.fetch(donor, A, FIRST_HALF)
