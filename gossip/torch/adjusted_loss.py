@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Set
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -24,9 +26,11 @@ class AdjustedLoss(nn.Module):
             shares.
         members: About how many members take part. It defaults to the fewest that these shares allow, which gives the
             weakest correction.
-        label_smoothing: As for `nn.CrossEntropyLoss`.
-        weight: The weight of the logit-adjusted loss, from 0 to 1. The plain loss has the rest. By default it is a
+        strength: The weight of the logit-adjusted loss, from 0 to 1. The plain loss has the rest. By default it is a
             half, and less if the member is nearly alone with its classes, which only the plain loss separates.
+        weight: A weight for each class, as for `nn.CrossEntropyLoss`. All members should pass the same.
+        ignore_index: Samples with this label do not count, neither in `labels` nor in a batch.
+        label_smoothing: As for `nn.CrossEntropyLoss`.
 
     Raises:
         SpecError: If an argument is not as described.
@@ -38,27 +42,32 @@ class AdjustedLoss(nn.Module):
         shares: Any = None,
         *,
         members: float = 1,
+        strength: float | None = None,
+        weight: Any = None,
+        ignore_index: int = -100,
         label_smoothing: float = 0.0,
-        weight: float | None = None,
     ) -> None:
         super().__init__()
         indices = _as_vector("labels", labels, "the class index of each of this member's training samples")
-        if indices.is_floating_point() or indices.min() < 0:
+        indices = indices if indices.is_floating_point() else indices.long()[indices.long() != ignore_index]
+        if indices.is_floating_point() or not len(indices) or indices.min() < 0:
             raise SpecError(f"labels={labels!r:.60}: expected class indices, which are whole numbers from 0")
-        self._counts = torch.bincount(indices.long()).double()
-        self._shares = None if shares is None else _as_vector("shares", shares, "a number for each class").double()
-        if self._shares is not None and not (self._shares.isfinite().all() and self._shares.min() > 0):
+        self._classes, self._counts = indices.unique(return_counts=True)
+        self._shares = _for_each_class("shares", shares)
+        if self._shares is not None and self._shares.min() == 0:
             raise SpecError(f"shares={shares!r:.60}: expected a number above 0 for each class")
-        for name, value in (("label_smoothing", label_smoothing), ("weight", 0 if weight is None else weight)):
+        for name, value in (("label_smoothing", label_smoothing), ("strength", 0 if strength is None else strength)):
             if not (isinstance(value, int | float) and 0 <= value <= 1):
                 raise SpecError(f"{name}={value!r:.60}: expected a number from 0 to 1")
         if not (isinstance(members, int | float) and members >= 1):
             raise SpecError(f"members={members!r:.60}: expected a number from 1")
-        self._smoothing = label_smoothing
         self._members = members
-        self._given_weight = weight
-        self._weight = 0.0
-        # Not a buffer, so that it is neither saved with the model nor compared with peers.
+        self._given_strength = strength
+        self._strength = 0.0
+        self._ignore_index = ignore_index
+        self._smoothing = label_smoothing
+        # Not buffers, so that they are neither saved with the model nor compared with peers.
+        self._class_weights = _for_each_class("weight", weight)
         self._ratios = torch.zeros(0)
 
     def forward(self, logits: Any, labels: torch.Tensor, num_items_in_batch: Any = None) -> torch.Tensor:
@@ -73,40 +82,66 @@ class AdjustedLoss(nn.Module):
             SpecError: If the shapes do not fit each other, or the arguments of the constructor.
         """
         logits = getattr(logits, "logits", logits)
-        if logits.ndim != 2 or labels.shape != logits.shape[:1] or labels.is_floating_point():
+        if logits.ndim != 2 or labels.shape != logits.shape[:1] or labels.is_floating_point() or logits.shape[1] < 2:
             raise SpecError(
                 f"logits of shape {list(logits.shape)} and labels of shape {list(labels.shape)} ({labels.dtype}): "
-                "expected [batch, classes], and a class index for each sample"
+                "expected [batch, classes] with at least two classes, and a class index for each sample; flatten "
+                "tokens or pixels into the batch"
             )
         logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
-        classes = logits.shape[1]
-        targets = nn.functional.one_hot(labels.long(), classes).to(logits.dtype)
-        targets = (1 - self._smoothing) * targets + self._smoothing / classes
-        loss = nn.functional.cross_entropy(logits, targets, reduction="sum")
-        if logits.requires_grad:
-            ratios = self._ratios_for(logits)
+        if len(self._ratios) != logits.shape[1]:
+            self._fit_to_classes(logits.shape[1])
+        self._ratios = ratios = self._ratios.to(logits)
+        self._class_weights = weights = None if self._class_weights is None else self._class_weights.to(logits)
+        one_hot = self._one_hot(labels.long(), len(ratios)).to(logits.dtype)
+        targets = torch.lerp(one_hot, one_hot.mean(1, keepdim=True), self._smoothing)
+        loss = nn.functional.cross_entropy(logits, targets, weights, reduction="sum")
+        if logits.requires_grad and torch.is_grad_enabled():
             targets = nn.functional.normalize(targets * ratios, p=1)
-            adjusted = nn.functional.cross_entropy(logits + ratios.log(), targets, reduction="sum")
-            loss = torch.lerp(loss, adjusted, self._weight)
-        return loss / (len(labels) if num_items_in_batch is None else num_items_in_batch)
+            adjusted = nn.functional.cross_entropy(logits + ratios.log(), targets, weights, reduction="sum")
+            loss = torch.lerp(loss, adjusted, self._strength)
+        if num_items_in_batch is not None:
+            return loss / num_items_in_batch
+        total = (one_hot if weights is None else one_hot * weights).sum()
+        return loss / torch.where(total > 0, total, 1)  # a batch of ignored samples has no loss
 
-    def _ratios_for(self, logits: torch.Tensor) -> torch.Tensor:
-        classes = logits.shape[1]
-        if len(self._ratios) != classes:
-            shares = torch.ones(classes, dtype=torch.float64) if self._shares is None else self._shares
-            if len(self._counts) > classes:
-                raise SpecError(
-                    f"labels go up to {len(self._counts) - 1}: expected at most {classes - 1}, as the logits"
-                )
-            if len(shares) != classes:
-                raise SpecError(f"shares has {len(shares)} numbers: expected {classes}, one for each logit")
-            counts = nn.functional.pad(self._counts, (0, classes - len(self._counts)))
-            self._ratios = torch.from_numpy(class_ratios(counts.numpy(), shares.numpy()))
-            members = max(self._members, float(self._ratios.max()))  # nobody has more than all samples of a class
-            weight = min(Rule.logit_adjustment, 1 - exclusivity(counts.numpy(), shares.numpy(), members))
-            self._weight = weight if self._given_weight is None else self._given_weight
-        self._ratios = self._ratios.to(logits)
-        return self._ratios
+    def _one_hot(self, labels: torch.Tensor, classes: int) -> torch.Tensor:
+        """Return [batch, classes], with a row of zeros for an ignored sample."""
+        counts = labels != self._ignore_index
+        # On a GPU this check would wait for the device, so there PyTorch's own assertion stops the run.
+        if labels.is_cpu and len(wrong := labels[counts & ((labels < 0) | (labels >= classes))]):
+            raise SpecError(
+                f"a batch has the label {int(wrong[0])}: expected 0 to {classes - 1}, as the logits, or "
+                f"{self._ignore_index} for a sample to ignore"
+            )
+        return nn.functional.one_hot(labels * counts, classes) * counts[:, None]
+
+    def _fit_to_classes(self, classes: int) -> None:
+        """Compute the ratios and the strength, once the logits show how many classes there are."""
+        if self._classes.max() >= classes:
+            raise SpecError(
+                f"labels go up to {int(self._classes.max())}: expected at most {classes - 1}, as the logits"
+            )
+        for name, values in (("shares", self._shares), ("weight", self._class_weights)):
+            if values is not None and len(values) != classes:
+                raise SpecError(f"{name} has {len(values)} numbers: expected {classes}, one for each logit")
+        shares = np.ones(classes) if self._shares is None else self._shares.numpy()
+        counts = np.bincount(self._classes.numpy(), self._counts.numpy(), classes).astype(np.float64)
+        self._ratios = torch.from_numpy(class_ratios(counts, shares))
+        members = max(self._members, float(self._ratios.max()))  # nobody has more than all samples of a class
+        strength = min(Rule.logit_adjustment, 1 - exclusivity(counts, shares, members))
+        self._strength = strength if self._given_strength is None else self._given_strength
+
+
+def _for_each_class(name: str, values: Any) -> torch.Tensor | None:
+    """Return finite numbers from 0 as a float64 vector, or None for None. Raises SpecError."""
+    if values is None:
+        return None
+    expected = "a list with a positive number for each class, in the order of the logits"
+    vector = _as_vector(name, values, expected).double()
+    if not (vector.isfinite().all() and vector.min() >= 0):
+        raise SpecError(f"{name}={values!r:.60}: expected {expected}")
+    return vector
 
 
 def _as_vector(name: str, values: Any, expected: str) -> torch.Tensor:
@@ -115,6 +150,6 @@ def _as_vector(name: str, values: Any, expected: str) -> torch.Tensor:
         vector = torch.tensor(values.tolist() if hasattr(values, "tolist") else list(values), device="cpu")
     except (TypeError, ValueError, RuntimeError):
         vector = torch.zeros(0)
-    if vector.ndim != 1 or not len(vector):
+    if vector.ndim != 1 or not len(vector) or isinstance(values, Mapping | Set):
         raise SpecError(f"{name}={values!r:.60}: expected {expected}")
     return vector
