@@ -14,6 +14,7 @@ from gossip.loop.saved_member import SavedMember
 from gossip.loop.user_model import UserModel
 from gossip.rule import Rule
 from gossip.spec.experiment import Experiment, from_table
+from gossip.spec.units import RATE_EXPECTED, parse_data_rate
 
 
 def check_scaling(scaling: str) -> None:
@@ -29,6 +30,17 @@ def checked_samples(samples: Any) -> int:
             f"samples={samples!r:.60}: expected the number of this member's training samples, such as len(dataset)"
         )
     return int(samples)
+
+
+def checked_upload(upload: Any) -> str:
+    """Return an upload cap as text, or "" for none. Raises SpecError unless it is a data rate."""
+    if upload is None or upload == "":
+        return ""
+    try:
+        parse_data_rate(str(upload))
+    except SpecError as error:
+        raise SpecError(f"upload={upload!r:.60}: expected {RATE_EXPECTED}, above 0; omit it for no cap") from error
+    return str(upload)
 
 
 def loop_options(
@@ -51,7 +63,7 @@ def loop_options(
         ticket="" if saved_member is not None or ticket is None else str(ticket),
         listen=listen,
         advertise=advertise,
-        upload=upload,
+        upload=checked_upload(upload),
         run_dir=Path(folder) if folder else None,
         resume_from=saved_member,
         fresh=fresh,

@@ -34,7 +34,7 @@ LIMITS = {
     "cpu": "CPU time",
     "round_trip": "the round trip",
     "link": "the link's speed",
-    "cap": "--upload",
+    "cap": "the upload cap",
     "experiment": "the experiment's [exchange] settings",
     "message_size": "the size of a message",
 }

@@ -62,7 +62,7 @@ def test_status_table_fits_without_truncating_numbers(width: int) -> None:
 def test_headlines_say_what_limits_the_exchanges() -> None:
     nodes = node("n0", limit="cpu"), node("n1", limit="cap"), node("n2", limit="cpu"), node("n3", limit=None)
     lines = headlines(live_report(*nodes, node("n4", limit="link", state="dead")))
-    assert lines[3:] == ["exchanges limited by CPU time: n0, n2", "exchanges limited by --upload: n1"]
+    assert lines[3:] == ["exchanges limited by CPU time: n0, n2", "exchanges limited by the upload cap: n1"]
 
 
 def test_headlines_summarise_the_swarm() -> None:
