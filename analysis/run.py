@@ -31,7 +31,7 @@ from notebooks.stored import stale_notebooks
 from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, process_pool, run_script
 from harness.plots import save_figure
 from harness.quick import command as quick
-from harness.tables import bandwidth_plot, curve_plot, documents, race_plot, range_plot, rows
+from harness.tables import bandwidth_plot, caps_plot, curve_plot, documents, race_plot, range_plot, rows
 from harness.tables.benchmark import Benchmark, Case, matches
 from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES, HEALTHY, LANGUAGE_MODEL, RACE, RESNET
 
@@ -39,6 +39,7 @@ sys.path.append(str(Path(__file__).parent / "bench"))
 
 PLOTS = (
     (RACE, "race.png", race_plot.figure),
+    (RACE, "upload-caps.png", caps_plot.figure),
     (BYTES, "frontier.png", documents.plot),
     (BANDWIDTH, "bandwidth.png", bandwidth_plot.figure),
     (

@@ -196,6 +196,16 @@ def test_two_settings_are_tuned_for_the_score_of_the_benchmark(toy: Benchmark) -
     assert timed.measure({"rate": 1, "period": 64})[-1].tuned == {"rate": 4, "period": 16}
 
 
+def test_tuning_runs_end_once_they_cannot_win_but_reported_runs_have_no_limit(toy: Benchmark) -> None:
+    def figures(seed: int, rate: float, limit_s: float = math.inf) -> dict[str, float]:
+        return {"seconds": min(seed + 10 * abs(rate - 2), limit_s)}
+
+    sys.modules["toy"].figures = figures
+    measured = replace(toy, score=catalog.race_score, early_stop=catalog.race_limit).measure({"rate": 1})
+    seconds = [(row.tuned["rate"], row.figures["seconds"]) for row in measured]
+    assert seconds == [(1, 11), (0.5, 11.5), (2, 1), (4, 1.5), (2, 41), (2, 42), (2, 43)]
+
+
 def test_case_takes_over_the_tuned_settings_of_another_case(toy: Benchmark) -> None:
     measured = replace(toy, tuned_like=lambda case: case | {"best": 8}).measure({"best": 0.25, "rate": 1})
     assert [row.tuned for row in measured] == [{"rate": 8}] * 3

@@ -84,6 +84,8 @@ class Benchmark:
     tunes: Sequence[str] = ()  # the arguments to tune, such as the learning rate, in the cases that have them
     integer_settings: Sequence[str] = ()  # the tuned arguments that must stay positive integers
     score: Callable[[Row], float] = model_quality  # tuning maximises this
+    # Returns further arguments that end a tuning run as soon as it cannot beat the given row, the best one so far.
+    early_stop: Callable[[Row], Case] | None = None
     # Returns another case whose tuned settings a case takes over if they are stored, or None to tune the case itself.
     tuned_like: Callable[[Case], Case | None] | None = None
     seeds: Sequence[int] = (41, 42, 43)
@@ -112,9 +114,9 @@ class Benchmark:
         current_rows = list(filter(is_current, rows.read(self.name)))
         return [case for case in self.cases() if len(self.reported_rows(case, current_rows)) < len(self.seeds)]
 
-    def run(self, case: Case, seed: int, tuned: dict[str, float]) -> Row:
-        """Measure a case with one seed. The values in `tuned` override the case's arguments."""
-        metrics = importlib.import_module(self.module).figures(seed=seed, **case | tuned)
+    def run(self, case: Case, seed: int, tuned: dict[str, float], **limits: Any) -> Row:
+        """Measure a case with one seed. The values in `tuned` override its arguments; `limits` are not stored."""
+        metrics = importlib.import_module(self.module).figures(seed=seed, **case | tuned, **limits)
         gc.collect()  # reference cycles hold whole models
         curve = [(float(f"{x:.5g}"), float(f"{y:.5g}")) for x, y in metrics.pop("curve", ())]
         figures = {name: float(f"{value:.6g}") for name, value in metrics.items()}
@@ -143,7 +145,8 @@ class Benchmark:
         def score(settings: dict[str, float]) -> float:
             key = tuple(settings.values())
             if key not in trials:
-                trials[key] = self.run(case, TUNING_SEED, settings)
+                limits = self.early_stop(max(trials.values(), key=self.score)) if self.early_stop and trials else {}
+                trials[key] = self.run(case, TUNING_SEED, settings, **limits)
             return self.score(trials[key])
 
         best = {name: float(case[name]) for name in self.tunes if name in case}

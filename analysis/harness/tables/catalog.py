@@ -30,11 +30,18 @@ def race_score(row: Row) -> float:
     return -row.figures["seconds"]
 
 
-def race_without_crash(case: Case) -> Case | None:
-    """Return the race whose tuned settings a race with a crash takes over, or None to tune `case`.
+def race_limit(best: Row) -> Case:
+    """Return the time limit of a race that only has to show whether it is faster than `best`."""
+    return {"limit_s": best.figures["seconds"] + 0.5}
+
+
+def race_to_tune(case: Case) -> Case | None:
+    """Return the race whose tuned settings a race with a crash or a cap takes over, or None to tune `case`.
 
     Local SGD, the best rival, is tuned for `internet` too.
     """
+    if "upload" in case:
+        return {name: value for name, value in case.items() if name != "upload"}
     if case["scenario"] == "internet" and case["method"] != "local-sgd":
         return case | {"scenario": "uneven"}
     return case | {"scenario": "calm"} if case["scenario"] == "churn" else None
@@ -71,11 +78,13 @@ RACE_SCENARIOS = {
 RACE_METHODS: dict[str, Case] = {  # each with the settings from which its tuning starts
     "gossip, PyTorch": {"method": "gossip", "rate": 0.1},
     "gossip, built-in trainer": {"method": "built-in", "rate": 0.1},
-    "PyTorch local SGD": {"method": "local-sgd", "rate": 0.1, "period": 128},
+    "PyTorch local SGD": {"method": "local-sgd", "rate": 0.1, "period": 64},
     "PyTorch DDP, PowerSGD": {"method": "power-sgd", "rate": 0.1, "rank": 1},
     "Flower": {"method": "flower", "rate": 0.1, "period": 128},
     "hivemind": {"method": "hivemind", "rate": 0.1, "period": 128},
 }
+CAPPED_SCENARIOS = ("calm", "uneven")
+RACE_CAPS = ("1.6 mbit/s",)
 RACE = Benchmark(
     name="race",
     module="harness.race.runner",
@@ -83,15 +92,19 @@ RACE = Benchmark(
     tunes=["rate", "period", "rank"],
     integer_settings=["period", "rank"],
     score=race_score,
-    tuned_like=race_without_crash,
+    early_stop=race_limit,
+    tuned_like=race_to_tune,
     heading="scenario: method",
     lines={
         f"{scenario}: {label}": case | {"scenario": scenario}
         for scenario in RACE_SCENARIOS
         for label, case in RACE_METHODS.items()
     }
-    # The rate at which local SGD, the best rival, sends in that race.
-    | {"calm: gossip, PyTorch, capped": RACE_METHODS["gossip, PyTorch"] | {"scenario": "calm", "upload": "190 kB/s"}},
+    | {
+        f"{scenario}: gossip, PyTorch, {cap}": RACE_METHODS["gossip, PyTorch"] | {"scenario": scenario, "upload": cap}
+        for scenario in CAPPED_SCENARIOS
+        for cap in RACE_CAPS
+    },
     columns={
         "seconds": Column({}, partial(cost_to_target, "seconds")),
         "MB": Column({}, partial(cost_to_target, "MB")),

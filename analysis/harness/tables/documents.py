@@ -102,7 +102,8 @@ def headlines() -> str:
         f"reaches {median(RESNET, swarm, 'accuracy, %')} % accuracy. Each caps its upload at {UPLOAD_CAP} of a "
         f"10 mbit/s link, and sends {median(RESNET, swarm, 'MB')} MB. "
         f"One node takes {alone_s / swarm_s:.0f} times as long to reach {median(RESNET, alone, 'accuracy, %')} %. "
-        f"With different mixes of classes, the eight reach {median(RESNET, non_iid_swarm, 'accuracy, %')} %. "
+        f"With different mixes of classes, the eight reach {median(RESNET, non_iid_swarm, 'accuracy, %')} % for "
+        f"{median(RESNET, non_iid_swarm, 'MB')} MB. "
         "Each was run once. Real nodes gain less, because they also spend CPU time on detecting bad updates.",
         "**Bytes.** Eight simulated nodes with different mixes of MNIST's digits reach an accuracy of "
         f"{accuracy_and_traffic('gossip, default settings')} sent by each. "
