@@ -80,6 +80,15 @@ def test_status_of_joining_member_does_not_decide_source() -> None:
     assert restarted.resuming.choose(0.2) == Source.SWARM
 
 
+def test_run_time_decides_source_while_members_withhold_their_totals() -> None:
+    """A member that has just joined publishes its run time, but not yet the swarm's samples."""
+    for run_s, source in ((510.0, Source.OWN), (530.0, Source.SWARM)):
+        restarted = RestartedNode(run_s=500.0)
+        restarted.receive_status(A, Phase.TRAINING, run_s=run_s)
+        restarted.receive_status(B, Phase.TRAINING, run_s=run_s)
+        assert restarted.resuming.choose(0.1) == source
+
+
 def test_own_state_is_used_when_no_seed_is_left_to_wait_for() -> None:
     """The node decides immediately if all seeds are unreachable or lack a model, and after 2 s if they are silent."""
     restarted = RestartedNode()

@@ -90,11 +90,10 @@ class Resuming:
             return Source.UNDECIDED
         self._deadline = math.inf
         self._waits_for_report &= swarm_estimate is None
-        return (
-            Source.SWARM
-            if swarm_estimate is not None and self._is_far_ahead(swarm_estimate, self._checkpoint_estimate)
-            else Source.OWN
-        )
+        # Members that have just joined publish only a run time. Once training starts, that time is adopted as our own,
+        # and the lag can no longer be measured.
+        swarm_estimate = swarm_estimate or (0.0, self._progress.clock.median_peer_run_s())
+        return Source.SWARM if self._is_far_ahead(swarm_estimate, self._checkpoint_estimate) else Source.OWN
 
     def is_far_behind(self, estimated_progress: tuple[float, float]) -> bool:
         """Return whether the swarm is far ahead of `estimated_progress`, our estimate from before the last message."""

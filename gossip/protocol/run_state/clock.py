@@ -149,6 +149,11 @@ class ProgressEstimator:
         samples = lower_median(member.status.swarm_samples for member in peers)
         return samples, lower_median(member.status.run_s for member in peers)
 
+    def median_peer_run_s(self) -> float:
+        """Returns the lower median of the run times of living peers with a model, provisional or not; 0 without any."""
+        members = self._membership.random_members(MEMBER_SAMPLE_SIZE)
+        return lower_median(member.status.run_s for member in members if is_alive_with_model(member))
+
     # -- Inputs ----------------------------------------------------------------------------------------
 
     def begin(self, own_samples: int, now: float) -> None:
