@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from gossip.mixing.config import TrustConfig
 from gossip.protocol.interface.messages import MeanStage, Phase
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.network import NetworkModel
@@ -115,6 +116,17 @@ def test_unrelated_model_is_left_out_and_replaced() -> None:
     run.trainers["n1"].x[:] *= -40
     run.stop()
     assert run.error(run.finish(), ["n0", "n2", "n3"]) < 0.004
+
+
+def test_owner_with_an_unrelated_model_is_replaced() -> None:
+    """This owner would average its own model into its slices, as an attacker does."""
+    run = Run(4)
+    trainer = run.trainers["n1"]
+    trainer.x[:] *= -3
+    trainer.policy.config = replace(trainer.policy.config, trust=TrustConfig(enabled=False))
+    run.stop()
+    assert run.error(run.finish(), ["n0", "n2", "n3"]) < 0.004
+    assert run.swarm.nodes["n0"].node.ending.mean.plan.owner_count == 3
 
 
 def test_members_keep_their_models_and_say_so_if_an_owner_sends_garbage(monkeypatch: pytest.MonkeyPatch) -> None:

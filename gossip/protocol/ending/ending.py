@@ -86,7 +86,6 @@ class Ending:
         self._evaluation = FinalEvaluation(membership)
         self._run_s = 0.0
         self._current_means = 0
-        self._outliers: dict[bytes, None] = {}
         self._is_loading = self._is_preparing = False
         # Only a loop's own thread can hold a streamed model still, and the loop may yet score the final model.
         self._is_model_busy = settings.is_streamed
@@ -203,8 +202,7 @@ class Ending:
                     current.on_fetched(fetched, now)
                 return effects
             case mean_events.SliceAveraged(job) if job == self.mean.job:
-                self.mean.on_averaged(event)
-                return self._report_outliers(event.outliers)
+                return self.mean.on_averaged(event)
             case mean_events.SliceAveraged(job) if current is not None and job == current.job:
                 current.on_averaged(event)
             case mean_events.MeanDigested(job) if job == self.mean.job:
@@ -243,11 +241,6 @@ class Ending:
     def _on_progress(self, now: float) -> None:
         self.slices_moved += 1
         self.mean.on_progress(now)
-
-    def _report_outliers(self, keys: Collection[bytes]) -> list[ev.Effect]:
-        new = [key or self._membership.key for key in keys if key not in self._outliers]
-        self._outliers |= dict.fromkeys(keys)
-        return [ev.Emit("mean_leaves_out", {"peer": key.hex()[:8]}) for key in new]
 
     def _decide(self, digest: bytes, now: float) -> list[ev.Effect]:
         """Record the final model: the mean with this digest, or our own."""

@@ -9,8 +9,9 @@ follows from the latest states, so a lost message only costs time:
 4. A member *settles* on the mean once all its neighbours have it too.
 
 A lost child is left out, and the results of a lost parent come from any neighbour that has them. If an owner is lost,
-a new plan begins. A member that already has a mean answers every new plan with a still newer one that names its digest,
-as in Paxos (Lamport 1998). No plan completes without all reachable members, so the first complete mean prevails.
+or if most other owners distrust it, a new plan begins. A member that already has a mean answers every new plan with a
+still newer one that names its digest, as in Paxos (Lamport 1998). No plan completes without all reachable members, so
+the first complete mean prevails.
 """
 
 from __future__ import annotations
@@ -83,6 +84,8 @@ class FinalMean:
         self._is_hashing = False
         self._lost: dict[bytes, None] = {}  # peers that the current job goes on without
         self._invalid: dict[bytes, None] = {}  # peers that have sent something invalid
+        self._outliers: dict[bytes, None] = {}  # members whose models we have left out of a slice
+        self._rejected_owners: set[bytes] = set()
         self._peers: dict[bytes, Member] = {}  # the neighbours that take part, as of the last `advance`
         self._proposals = 0
         self._jobs = 0
@@ -137,8 +140,12 @@ class FinalMean:
             self._invalid[fetched.peer] = None
             self._lose(fetched.peer)
 
-    def on_averaged(self, event: ev.SliceAveraged) -> None:
+    def on_averaged(self, event: ev.SliceAveraged) -> list[Effect]:
         self._shares[event.index % len(self._shares)].on_averaged(event.index)
+        keys = (key or self._membership.key for key in event.outliers)
+        new = [key for key in keys if key not in self._outliers]
+        self._outliers |= dict.fromkeys(new)
+        return [Emit("mean_leaves_out", {"peer": key.hex()[:8]}) for key in new]
 
     def on_digested(self, event: ev.MeanDigested, now: float) -> list[Effect]:
         self._is_hashing = False
@@ -267,7 +274,8 @@ class FinalMean:
         if not ready or self._proposals > PROPOSALS_MAX:
             return self._give_up()
         candidates = sorted([self._membership.key, *ready])
-        owners = [key for key in candidates if not self._is_left_out(key)] or candidates
+        owners = [key for key in candidates if not (key in self._rejected_owners or self._is_left_out(key))]
+        owners = owners or candidates
         prefixes = b"".join(key[:SHORT_KEY_BYTES] for key in owners[: min(OWNERS_MAX, self._wishes.blocks)])
         plan = replace(self._wishes.plan, attempt=self.plan.attempt + 1, owners=prefixes)
         for peer in ready:
@@ -314,13 +322,28 @@ class FinalMean:
         statuses[self._membership.key] = self._membership.status
         if statuses.pop(key).is_ignored or is_outvoted(key, statuses.values()):
             return True
-        lists = [self._states[peer].distrusts for peer in statuses if peer in self._states] + [self._distrusts]
-        votes = sum(key[:SHORT_KEY_BYTES].hex() in keys.hex(" ", -SHORT_KEY_BYTES).split() for keys in lists)
-        return votes > max(1, len(statuses) // 2)
+        return self._is_distrusted_by_most(key, statuses)
+
+    def _has_rejected_owner(self) -> bool:
+        """Return whether the plan has an owner that most other owners distrust, and remember such owners.
+
+        Nobody checks an owner's slices. But the other owners see its model, and tell us before their results arrive.
+        """
+        owners = {owner.key for owner in self._owners if owner is not None and owner.key in self._peers}
+        owners |= {self._membership.key for share in self._shares if share.is_owner}
+        self._rejected_owners |= {key for key in owners if self._is_distrusted_by_most(key, owners - {key})}
+        return not self._rejected_owners.isdisjoint(owners)
+
+    def _is_distrusted_by_most(self, key: bytes, voters: Collection[bytes]) -> bool:
+        """Return whether most `voters`, and at least two, distrust a member. They are neighbours, or this member."""
+        lists = [self._states[peer].distrusts for peer in voters if peer in self._states]
+        lists += [self._distrusts] if self._membership.key in voters else []
+        votes = sum(key[:SHORT_KEY_BYTES].hex() in keys.hex(" ", -SHORT_KEY_BYTES).split() for keys in lists if keys)
+        return votes > max(1, len(voters) // 2)
 
     @property
     def _distrusts(self) -> bytes:
-        distrusted = self._wishes.distrusted if self._wishes else ()
+        distrusted = dict.fromkeys(self._wishes.distrusted if self._wishes else ()) | self._outliers
         prefixes = [key[:SHORT_KEY_BYTES] for key in distrusted if self._membership.is_alive(key)]
         return b"".join(prefixes[:IGNORED_MAX])
 
@@ -329,7 +352,8 @@ class FinalMean:
     def _work(self, now: float) -> list[Effect]:
         awaited = self._awaited(now)
         effects: list[Effect] = []
-        if self._shares and all(share.is_complete for share in self._shares):
+        has_rejected_owner = not self.plan.digest and self._has_rejected_owner()
+        if self._shares and all(share.is_complete for share in self._shares) and not has_rejected_owner:
             effects = [] if self._is_hashing else [ev.DigestMean(self.job)]
             self._is_hashing = True
             return effects
@@ -341,7 +365,7 @@ class FinalMean:
             if any(self._stage_of(peer) == MeanStage.WAITING for peer in awaited):
                 return []
             effects = self._propose(now)
-        elif self._is_stalled(now) or any(map(self._is_owner_lost, range(len(self._shares)))):
+        elif has_rejected_owner or self._is_stalled(now) or any(map(self._is_owner_lost, range(len(self._shares)))):
             effects = self._propose(now)
         for number, share in enumerate(self._shares):
             if self._has_trees and not self.plan.digest:
