@@ -15,6 +15,10 @@ root of the speed ratio or of the time between exchanges. The reason is that unu
 the number of steps, while gradient noise moves it only in proportion to the square root. For a peer that is more than
 LINEAR_SPEED_RATIO times as fast, the limits grow linearly with its speed.
 
+Nearer peers can still do harm by pulling the same way in every exchange. So once `peers_min` peers are known, an update
+is *clipped*: it moves us no further than that of a peer at ordinary_ratio * m, widened in the same way (He, Karimireddy
+and Jaggi 2022, arXiv 2202.01545). The peer moves in full, so an honest one stays near, and is rarely clipped.
+
 An outlier is still moved towards this node's model in each exchange, so it recovers once its fault is fixed. A swarm of
 two has no meaningful median. Each member then compares the distance with its own *drift*, the distance that its own
 steps cover between exchanges. It reports a distant peer as *disputed*, but still accepts that peer's updates.
@@ -29,7 +33,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from statistics import median_low
+from statistics import median, median_low
 from typing import NamedTuple
 
 import numpy as np
@@ -205,6 +209,20 @@ class Outliers:
         # third member has appeared in that time, accept them again: two members cannot tell which of them is faulty.
         return key not in self.ignored if peer.is_reported else not is_far
 
+    def clipped_fraction(self, key: bytes, distance: Distance | None, top_weight: float = 1.0) -> float:
+        """Return the fraction of an accepted update that clipping leaves, above 0 and at most 1.
+
+        `top_weight` is the largest weight of any member's data. Such a member moves further than the others, as a
+        faster one does, and they must be able to follow it.
+        """
+        peer = self._peer(key)
+        others = self._baseline_peers(without=peer)
+        if distance is None or not distance.measured or 1 + len(others) < self._config.peers_min:
+            return 1.0
+        typical = max(self.own_drift, median(other.distance for other in others))
+        limit_factor = max(self._limit_factor(peer, others), math.sqrt(top_weight))
+        return min(1.0, self._config.ordinary_ratio * limit_factor * typical / distance.measured)
+
     def _record_verdict(self, key: bytes, distance: Distance, is_far: bool, may_ignore: bool) -> None:
         """Mark the peer as active, and add or remove a strike."""
         if not is_far:
@@ -226,8 +244,8 @@ class Outliers:
 
     def _update_typical_distance(self, current: float, others: list[_Peer]) -> float:
         """Return the median distance, or our own drift if that is larger, and update `peak` with it."""
-        median = median_low([current, *(other.distance for other in others)]) if others else 0.0
-        typical = max(median, self.own_drift)
+        middle = median_low([current, *(other.distance for other in others)]) if others else 0.0
+        typical = max(middle, self.own_drift)
         if typical:
             self._typical_distance = self._geometric_average(self._typical_distance, typical)
         self.peak = max(self.peak, self._typical_distance)

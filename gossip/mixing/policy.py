@@ -104,6 +104,10 @@ class ExchangePolicy:
         """Return whether a peer is near enough to accept its update. See `Outliers.accepts`."""
         return self.outliers.accepts(peer, distance, own_norm, not self._is_paused, is_suspect=peer in self.suspects)
 
+    def clipped_fraction(self, peer: bytes, distance: Distance | None) -> float:
+        """Return the fraction of a near peer's update to keep. While training is paused, nothing is clipped."""
+        return 1.0 if self._is_paused else self.outliers.clipped_fraction(peer, distance, self._scale.top_weight)
+
     def are_projections_near(self, peer: bytes, peer_projections: Vector, own_projections: Vector) -> bool:
         """Return whether a peer's low-rank projections are near enough to ours to be averaged."""
         if not self.judges_by_distance:

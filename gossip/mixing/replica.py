@@ -405,7 +405,7 @@ class Replica:
         update = Update(peer, blocks, levels, applied.scales, (applied.moved_squares / levels.size) ** 0.5)
         store_update = update._replace(blocks=self.store.rows_of(blocks))
         if self.policy.judges_by_distance:
-            share = 1.0 if self._is_near(blocks, applied, store_update) else 0.0
+            share = self._share_by_distance(blocks, applied, store_update)
         else:
             share = self.policy.accepted_share(update)
         has_changed = update.norm > 0.0
@@ -421,8 +421,8 @@ class Replica:
         self.coder.on_followed(blocks, applied, share)
         return update, bool(share == 1.0)
 
-    def _is_near(self, blocks: Blocks, applied: Applied, store_update: Update) -> bool:
-        """Return False if the peer is an outlier.
+    def _share_by_distance(self, blocks: Blocks, applied: Applied, store_update: Update) -> float:
+        """Return 0 if the peer is an outlier, and otherwise the root of the fraction of values that clipping leaves.
 
         Running statistics move further than weights, so they count only for a suspect (see outliers.py). They alone
         reveal its unnormalised inputs, since batch normalisation hides these from the weights.
@@ -440,7 +440,10 @@ class Replica:
             median_magnitude = float(np.median(np.abs(model_values[::sample_stride])))
             return max(rms(before[is_judged]), median_magnitude)
 
-        return self.policy.is_near(store_update.peer, Distance.of(applied, is_judged), own_norm)
+        distance = Distance.of(applied, is_judged)
+        if not self.policy.is_near(store_update.peer, distance, own_norm):
+            return 0.0
+        return math.sqrt(self.policy.clipped_fraction(store_update.peer, distance))
 
     def _record_drift(self, blocks: Blocks) -> None:
         """Tell the defence how far our own steps have moved these blocks, which were just measured."""

@@ -43,6 +43,20 @@ def test_distant_peer_is_ignored_immediately_and_reported_later(outliers: Outlie
     assert not any(run_rounds(outliers, healthy=1, other=50, count=1)) and outliers.ignored == (OTHER,)
 
 
+@pytest.mark.parametrize(
+    ("peers", "distance", "speed", "fraction"), [(4, 1.5, 1, 1.0), (4, 3.0, 1, 0.5), (3, 3.0, 1, 1.0), (4, 3.0, 5, 1.0)]
+)
+def test_long_update_is_clipped_unless_peers_are_few_or_its_sender_is_fast(
+    outliers: Outliers, peers: int, distance: float, speed: int, fraction: float
+) -> None:
+    for number in range(peers - 1):
+        accepts(outliers, bytes([number]), 1.0)
+    outliers.on_steps(OTHER, 100 * speed, 100)
+    assert accepts(outliers, OTHER, distance)
+    assert outliers.clipped_fraction(OTHER, Distance(distance)) == pytest.approx(fraction)
+    assert outliers.clipped_fraction(OTHER, Distance(distance), top_weight=4.0) == 1.0
+
+
 def test_reported_peer_is_accepted_only_after_staying_near(outliers: Outliers) -> None:
     run_rounds(outliers, healthy=1, other=50)
     verdicts = run_rounds(outliers, healthy=1, other=1)
