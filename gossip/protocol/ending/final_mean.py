@@ -331,7 +331,7 @@ class FinalMean:
         """
         owners = {owner.key for owner in self._owners if owner is not None and owner.key in self._peers}
         owners |= {self._membership.key for share in self._shares if share.is_owner}
-        self._rejected_owners |= {key for key in owners if self._is_distrusted_by_most(key, owners - {key})}
+        self._rejected_owners |= {key for key in sorted(owners) if self._is_distrusted_by_most(key, owners - {key})}
         return not self._rejected_owners.isdisjoint(owners)
 
     def _is_distrusted_by_most(self, key: bytes, voters: Collection[bytes]) -> bool:
