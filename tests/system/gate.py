@@ -1,4 +1,4 @@
-"""Lets a test decide how many steps its nodes make, so that a run can neither end early nor leave a node behind."""
+"""Lets a test decide how many steps its nodes make, so that no node runs ahead or is left behind."""
 
 from __future__ import annotations
 
@@ -24,18 +24,22 @@ class Gate:
         self._allow(0)
 
     def train(self, nodes: Sequence[GossipProcess], steps: int) -> None:
-        """Let the nodes train side by side, and return when each has made `steps` steps in total."""
+        """Let the nodes train side by side, and return when each has made `steps` steps in total or has finished.
+
+        A run with a target accuracy can finish at any step.
+        """
         self.wait_for(nodes)
         while self._limit < steps:
             self._allow(min(steps, self._limit + LEAD_STEPS))
             self.wait_for(nodes)
 
     def wait_for(self, nodes: Sequence[GossipProcess]) -> None:
-        """Wait until the nodes are ready to train, and have made all the steps that are allowed."""
+        """Wait until the nodes are ready to train, and have made all the steps that are allowed or finished."""
 
         def has_arrived(node: GossipProcess) -> bool:
-            assert node.process.poll() is None, node.diagnostics()
-            return (self._folder / f"{node.process.pid}-{self._limit}").exists()
+            status = node.process.poll()
+            assert status in (None, 0), node.diagnostics()
+            return status == 0 or (self._folder / f"{node.process.pid}-{self._limit}").exists()
 
         wait_until(lambda: all(map(has_arrived, nodes)), 60.0, f"all nodes are at step {self._limit}")
 
