@@ -37,7 +37,7 @@ class TrustConfig:
     memory: int = 20
     # An update's norm and persistence count as ordinary up to this multiple of the baseline. Without common samples,
     # longer updates are clipped. Honest peers that each train on a single class have a persistence of 0.1 to 0.24. A
-    # higher value lets stronger attacks pass; clipping at 1.2 costs healthy non-IID swarms 0.1 to 0.3 points.
+    # higher value lets stronger attacks pass, and a lower one clips healthy non-IID members.
     ordinary_ratio: float = 1.5
 
     # -- Without common samples: a peer's distance, as a multiple of the median peer's --

@@ -503,6 +503,17 @@ def test_outlier_is_ignored_and_still_moves_towards_the_healthy_member(
     assert norm(outlier.x - healthy.x) < 0.7 * distance
 
 
+def test_clipping_keeps_its_fraction_of_an_update(new_store: NewStore) -> None:
+    moved = {}
+    for fraction in (1.0, 0.25):
+        offerer, responder = pair(new_store, seed=2)
+        responder.replica.policy.outliers.clipped_fraction = lambda *_, fraction=fraction: fraction
+        before = responder.x.copy()
+        offerer.exchange_with(responder)
+        moved[fraction] = np.count_nonzero(np.abs(responder.x - before) > SUM_TOLERANCE)
+    assert moved[0.25] / moved[1.0] == pytest.approx(0.25, abs=0.05)
+
+
 @pytest.mark.parametrize("is_suspect", [False, True])
 def test_distant_running_statistics_make_only_a_suspect_an_outlier(new_store: NewStore, is_suspect: bool) -> None:
     """With non-IID data, honest members' running statistics are much further apart than their weights."""
