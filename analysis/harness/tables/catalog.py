@@ -84,7 +84,7 @@ RACE_METHODS: dict[str, Case] = {  # each with the settings from which its tunin
     "hivemind": {"method": "hivemind", "rate": 0.1, "period": 128},
 }
 CAPPED_SCENARIOS = ("calm", "uneven")
-RACE_CAPS = ("1.6 mbit/s",)
+RACE_CAPS = ("0.2 mbit/s", "0.4 mbit/s", "0.8 mbit/s", "1.6 mbit/s")
 RACE = Benchmark(
     name="race",
     module="harness.race.runner",
