@@ -20,7 +20,7 @@ from gossip.commands import background, data, experiments, options, own, owner
 from gossip.commands.options import FILE, PATH, bytes_per_s, checked_by, flag, is_given, option, text_option
 from gossip.commands.output import print_json
 from gossip.commands.sections import SECTIONS, SectionedGroup
-from gossip.errors import GossipError, RunIsFinishedError, SpecError
+from gossip.errors import GossipError, RunIsFinishedError
 from gossip.history import COMPLETED
 from gossip.platforms import shell
 
@@ -137,7 +137,6 @@ def node(
 
     Example, for days on an unattended machine: gossip node experiment.toml --detach
     """
-    from gossip.spec import is_known
     from gossip.spec.private_data import budget_from_options, privacy_unsupported_error
     from gossip.ui.console import NodeConsole
     from gossip.ui.launcher_pipe import LauncherPipeConsole
@@ -169,8 +168,6 @@ def node(
     if (schema or group) and not data_path:
         raise click.UsageError(SCHEMA_OR_GROUP_WITHOUT_DATA.format("node"))
     read_options = data.parse_read_options(schema, group)
-    if spec and not (spec.exists() or spec.suffix or is_known(spec)) and len(spec.parts) > 1:
-        raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
     budget = budget_from_options(epsilon, delta, total_epsilon, share)
     if budget and not data_path and (spec or not is_resuming):
         raise privacy_unsupported_error(SHARED_DATA_DESCRIPTION)

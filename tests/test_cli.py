@@ -37,6 +37,14 @@ def test_invalid_node_name_is_rejected(name: str) -> None:
     assert "expected 1 to 32 letters, digits, '.', '_' or '-'" in " ".join(result.output.split())
 
 
+@pytest.mark.parametrize("path", ["picturs", "home/picturs", "home/plants.csv"])
+@pytest.mark.parametrize(
+    "command", ["node --classes cat,dog", "node --join TICKET --share 1%", "train --label species", "train --epsilon 8"]
+)
+def test_missing_data_are_reported_before_the_options_that_need_them(command: str, path: str) -> None:
+    assert str(run(*command.split(), path).exception).startswith(f"{Path(path)}: no such file or folder")
+
+
 def test_empty_ticket_is_rejected() -> None:
     """`--join "$TICKET"` with an unset variable must fail, instead of starting a new run."""
     result = run("node", "--join", "")

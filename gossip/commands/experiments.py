@@ -14,6 +14,7 @@ import click
 
 from gossip.commands import data
 from gossip.commands.output import progress
+from gossip.errors import SpecError
 
 if TYPE_CHECKING:
     from gossip.spec import Experiment
@@ -23,10 +24,16 @@ def is_data(spec: Path, *, has_schema: bool = False) -> bool:
     """Return whether the argument is a path to the user's data rather than an experiment.
 
     With a schema, a file's name decides, so that an odd row cannot make a table look like an experiment.
+
+    Raises:
+        SpecError: If there is nothing of that name. A missing .toml file counts as an experiment.
     """
     from gossip.data.sources.opening import is_own_data
-    from gossip.spec import is_known
+    from gossip.spec import find_experiment, is_known
 
+    if spec.suffix != ".toml" and not spec.expanduser().exists() and not is_known(spec):
+        find_experiment(spec)  # for a name without a folder, its error lists the built-in experiments
+        raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
     is_described = has_schema and spec.suffix != ".toml" and spec.expanduser().is_file()
     return not is_known(spec) and (is_described or is_own_data(spec))
 

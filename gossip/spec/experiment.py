@@ -337,7 +337,9 @@ def find_experiment(name_or_path: str | Path) -> Path:
     if len(path.name) > NAME_MAX:
         raise SpecError(f"{path.name[:16]}...: no such file; a ticket goes after --join: gossip node --join TICKET")
     if path.name not in built_in:
-        raise SpecError(f"{path}: no such file, and no experiment of that name; known by name: {', '.join(built_in)}")
+        known = ", ".join(built_in)
+        problem = "a folder" if path.is_dir() else "no such file or folder"
+        raise SpecError(f"{path}: {problem}, and no experiment of that name; known by name: {known}")
     return built_in[path.name]
 
 
