@@ -96,7 +96,7 @@ class LoopMember:
                 "steps: expected the number of optimizer steps that all members make together, such as steps=100_000"
             )
         machine = {"listen": options.listen, "advertise": options.advertise, "upload": options.upload}
-        warm_up()
+        warm_up(lambda: options.on_notice("compiling kernels, once on this machine; this can take a minute"))
         self._experiment = loop_experiment(model, steps, name, scaling, **machine)
         lock = None
         loaded_progress = options.progress

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
+from numba.core import event
 
 from gossip.kernels import mirroring
 from gossip.kernels.blocks import BLOCK, add_to_rows
@@ -15,7 +18,29 @@ from gossip.rule import low_rank
 from gossip.rule.outer_momentum import OuterMomentum
 
 
-def warm_up() -> None:
+class _FirstCompilation(event.Listener):
+    """Calls a function when Numba first compiles something. Loading from the cache does not count."""
+
+    def __init__(self, on_compiling: Callable[[], object]) -> None:
+        self._on_compiling = on_compiling
+        self._has_reported = False
+
+    def on_start(self, _: event.Event) -> None:
+        if not self._has_reported:
+            self._has_reported = True
+            self._on_compiling()
+
+    def on_end(self, _: event.Event) -> None:
+        pass
+
+
+def warm_up(on_compiling: Callable[[], object] = lambda: None) -> None:
+    """Compile or load the kernels. `on_compiling` is called once if any must be compiled, which takes a while."""
+    with event.install_listener("numba:compile", _FirstCompilation(on_compiling)):
+        _run_kernels()
+
+
+def _run_kernels() -> None:
     """Run every kernel once, by averaging two tiny models: first with momentum, then with the compact encoding."""
     low_rank.warm_up()
     ones = np.ones(BLOCK, np.float32)
