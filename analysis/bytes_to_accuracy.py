@@ -86,6 +86,7 @@ class Setting:
     speed_spread: float = 4.0  # step time of the slowest node, divided by that of the fastest
     model: str = "mnist-mlp"  # a key of MODELS
     optimizer: str = "sgd"
+    upload: str = ""  # gossip's upload cap, such as "1 mbit/s", or "" for none
 
     def conditions(self) -> gossip.Conditions:
         delay_s = self.delay_steps * STEP_S
@@ -125,6 +126,7 @@ def build_experiment(setting: Setting, seed: int, rate: float) -> gossip.Experim
             "model": {"preset": preset},
             "train": {"samples": samples, "optimizer": setting.optimizer, "learning_rate": rate},
             "exchange": {"every_steps": every_steps, "blocks": blocks},
+            "node": {"upload": setting.upload} if setting.upload else {},
         }
     )
     return msgspec.structs.replace(experiment, recipe=msgspec.structs.replace(experiment.recipe, std=std))

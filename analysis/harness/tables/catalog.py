@@ -118,9 +118,12 @@ BYTES = Benchmark(
     tunes=["rate"],
     heading="method",
     lines={
+        "gossip, default settings": EIGHT_NODES | {"method": "gossip"},
+        "gossip, capped at 1.2 mbit/s": EIGHT_NODES | {"method": "gossip", "upload": "1.2 mbit/s"},
+    }
+    | {
         label: EIGHT_NODES | {"method": method}
         for label, method in {
-            "gossip, default settings": "gossip",
             "gossip, 22 % of the model every 2 steps": "gossip-H2-f0.22",
             "gossip, half of it every 32 steps": "gossip-H32-f0.5",
             "all-reduce, float32": "allreduce",
