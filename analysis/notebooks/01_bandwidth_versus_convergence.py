@@ -1,12 +1,28 @@
 # %% [markdown]
 # # Bandwidth versus convergence
 #
-# How much bandwidth does a swarm need, and how is it best spent? This notebook first shows what one run sent and what
-# it learned; that run can be your own. It then compares link speeds, exchange sizes and bit widths.
+# How much bandwidth does a swarm need, and how is it best spent? This notebook first shows what an upload cap
+# costs, beside other tools. Then it shows what one run sent and what it learned; that run can be your own. Finally, it
+# compares link speeds, exchange sizes and bit widths.
 #
-# In the examples, four simulated nodes train a small network on synthetic digits. Each holds three of the ten digits,
+# ## Choosing an upload cap
+#
+# By default, a node spends bytes to save time. `--upload`, `node.upload` or `upload=` caps its traffic. In this race,
+# four live hosts with links of 10 mbit/s train an MLP on MNIST to a target accuracy. `python analysis/run.py race`
+# draws the plot, and [Results](../RESULTS.md#upload-caps) has the method and the numbers.
+#
+# ![Seconds against megabytes, for gossip under upload caps and for four other tools](../results/upload-caps.png)
+#
+# **What to see:** lower is sooner, and further left is cheaper. Dots are medians of three runs, and vertical lines
+# their ranges. With IID data (left), a cap is free down to 0.4 mbit/s, where it saves four fifths of the bytes. With
+# non-IID data (right), each lower cap costs time, and below 0.4 mbit/s it saves hardly any more bytes. So cap freely if
+# the members' data are alike. If they differ, choose the highest cap that you can afford.
+#
+# ## The examples
+#
+# From here on, four simulated nodes train a small network on synthetic digits. Each holds three of the ten digits,
 # so alone it could reach only about 30 % accuracy. The training and the messages are real, while links and clocks are
-# modelled. Each simulation has one seed, so a difference of a point or two may be chance.
+# modelled. Most simulations have one seed, so a difference of a point or two may be chance.
 
 # %% tags=["hide-input"]
 import contextlib
@@ -133,8 +149,8 @@ else:
 # **What to see:** the solid line is the mean accuracy of the nodes, and the dashed line is that of the worst node. Both
 # are measured on a part of the test samples, and the final dot on all of them. Samples and megabytes are totals over
 # all nodes. The first table shows what it took for the worst node to reach each accuracy, and the second shows where
-# the bytes went. In the example, nearly all of them belong to exchanges, and offers take about twice as many as
-# answers.
+# the bytes went. In the example, nine tenths belong to exchanges, and offers take about twice as many as answers.
+# `mean` is the final averaging.
 
 # %% [markdown]
 # ## Slower and faster links
@@ -151,11 +167,11 @@ plot_curves(by_link)
 
 # %% [markdown]
 # **What to see:** each faster link gives a better model from the same number of samples, but the gain per byte falls.
-# The nodes use about three quarters of a slow link, and only about a fifth of the fastest one. At 1 mbit/s, the fixed
-# setting is about as accurate as the automatic one, but takes longer and sends more.
+# The nodes use over four fifths of a slow link, and only a quarter of the fastest one. At 1 mbit/s, the fixed setting
+# is as accurate as the automatic one, and sends less: the default does not try to save bytes.
 #
 # A link of 0.1 mbit/s is too slow for a run this short. The nodes stay near 30 % while they train, and owe almost all
-# of their further gain to the final averaging, which takes longer than the training itself.
+# of their further gain to the final averaging, which takes as long as the training itself.
 
 # %% [markdown]
 # ## Frequent exchanges, or large ones?
@@ -182,29 +198,27 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** at equal bytes, small and frequent exchanges beat large and rare ones. With an exchange every 8 or 32
-# steps, a quarter of the model does at least as well as the whole model, for less than half the bytes. The whole model
-# is better only at 128 steps, where both results are poor. There the quarter leaves the models so far apart that the
-# final averaging needs extra rounds, which take most of the bytes.
+# steps, a quarter of the model does as well as the whole model, for less than half the bytes. The whole model is better
+# only at 128 steps, where both results are poor.
 #
-# The automatic choice is not always the cheapest. A quarter of the model every 8 steps ends within a point of the
-# automatic run at 10 mbit/s above, for half its bytes.
+# None of these settings matches the automatic run at 10 mbit/s above, which is six points ahead of the best.
 
 # %% [markdown]
 # ## Bit widths, and what lz4 saves
 #
 # `exchange.method` sets the bits per parameter in an offer to 3, 4 or 8. The default of 4 bits has two forms. A node
-# that sends less than 2 MB/s uses the *compact* form. It sends only 3 of the bits, and parity bits from which the peer
-# recovers the fourth, for more CPU time. Otherwise a node uses the *plain* form, which one of these runs enforces. All
-# of them exchange a quarter of the model every 8 steps.
+# whose link or cap limits it to less than 2 MB/s uses the *compact* form. It sends only 3 of the bits, and parity bits
+# from which the peer recovers the fourth, for more CPU time. Otherwise a node uses the *plain* form, which one of these
+# runs enforces. All of them have links of 1 mbit/s, and exchange a quarter of the model every 8 steps if that fits.
 
 # %% tags=["hide-input"]
 quarter = {"every_steps": 8, "blocks": 0.25}
 never_compact = with_overrides(DEFAULT_TUNING, {"exchange.pace.compact_below_bytes_per_s": 0.0})
 by_width = {
-    "3 bits": simulate("3 bits", quarter | {"method": "3-bit"}),
-    "4 bits, compact": by_size[0],
-    "4 bits, plain": simulate("4 bits", quarter, tuning=never_compact),
-    "8 bits": simulate("8 bits", quarter | {"method": "8-bit"}),
+    "3 bits": simulate("3 bits", quarter | {"method": "3-bit"}, 1),
+    "4 bits, compact": simulate("4 bits", quarter, 1),
+    "4 bits, plain": simulate("4 bits", quarter, 1, tuning=never_compact),
+    "8 bits": simulate("8 bits", quarter | {"method": "8-bit"}, 1),
 }
 sent = [megabytes(run) for run in by_width.values()]
 saved = [lz4_savings(run) for run in by_width.values()]
@@ -224,18 +238,16 @@ bars.barh(list(by_width), sent, color="C7", label="sent")
 bars.barh(list(by_width), saved, left=sent, color="C5", label="saved by lz4")
 bars.set(xlabel="MB of all nodes")
 bars.invert_yaxis()
-bars.legend(loc="upper right")
+bars.legend(loc="lower center", bbox_to_anchor=(0.5, 1), ncols=2)
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** all four runs end within a point of each other. On this task, 8 bits double the bytes of the compact
-# form and gain nothing. Offers of 3 bits are the cheapest per parameter, but that run spends the saving on a longer
-# final averaging. The bits per parameter in the table include offers, answers, headers and low-rank projections;
-# sending float32 both ways would take 64.
+# **What to see:** the link limits all four runs to about the same bytes, so cheaper offers mean more averaging. Those
+# of 3 and 4 bits end within about a point of each other, and 8 bits are five points behind. The bits per parameter in
+# the table include offers, answers, headers and low-rank projections; sending float32 both ways would take 64.
 #
-# lz4 saves about an eighth of the traffic, except in the compact form. There it saves only about 3 %, because the
-# answers already have a Huffman code. The next table shows which parts of the messages lz4 shrinks in the plain 4-bit
-# run.
+# lz4 saves about a tenth of the traffic, except in the compact form. There it saves only about 2 %, because the answers
+# already have a Huffman code. The next table shows which parts of the messages lz4 shrinks in the plain 4-bit run.
 
 # %%
 print(traffic.compression_table(by_width["4 bits, plain"]))
@@ -243,26 +255,27 @@ print(traffic.compression_table(by_width["4 bits, plain"]))
 # %% [markdown]
 # **What to see:** the largest part is the offers' `symbols`. They look random, so lz4 is not even tried on them. Nearly
 # all of its savings come from the answers, where `plane_0` holds the lowest bit of each update's magnitude, `plane_1`
-# the next bit, and so on. Most updates are small, so the high planes are mostly zeros. Planes 3 to 6 belong to the
-# final averaging, which uses 8 bits here. [Anatomy of an exchange](03_anatomy_of_an_exchange.ipynb) takes such a
-# message apart.
+# the next bit, and so on. Most updates are small, so the high planes are mostly zeros.
+# [Anatomy of an exchange](03_anatomy_of_an_exchange.ipynb) takes such a message apart.
 
 # %% [markdown]
 # ## How much bandwidth does a speed-up need?
 #
 # Now each of the four nodes has samples of all ten digits, and the aim is to finish sooner than one node with all the
 # data. With `scaling = "members"`, the nodes raise their learning rate for as long as exchanges keep their models
-# close. For each upload cap (`node.upload`), we search for the shortest run that ends at the single node's accuracy.
+# close. For each upload cap (`node.upload`), we search for the shortest run that ends at the single node's accuracy,
+# on average over three seeds.
 
 # %% tags=["hide-input"]
 IID_DIGITS = {
     "model": {"preset": "mlp"},
     "train": {"samples": 600 if IS_SMALL else 12_000, "batch": 8, "learning_rate": 0.02, "scaling": "members"},
 }
+SEEDS = (1,) if IS_SMALL else (1, 2, 3)
 rows = []
 with contextlib.redirect_stderr(io.StringIO()):  # hide the progress messages
     for cap in ("10 mbit/s",) if IS_SMALL else ("0.3 mbit/s", "1 mbit/s", "3 mbit/s", "10 mbit/s"):
-        search = RunSearch(IID_DIGITS | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02)
+        search = RunSearch(IID_DIGITS | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02, seeds=SEEDS)
         alone = search.single_node_result(1.0)
         if result := search.shortest_run(alone.accuracy, Swarm(GOSSIP, NODES)):
             speedup = alone.seconds / result.seconds
@@ -273,9 +286,10 @@ print(f"One node reaches {alone.accuracy:.1%} in {alone.seconds:.1f} seconds.\n"
 print(text_table(("upload cap", "seconds", "speed-up", "MB sent by each node"), rows))
 
 # %% [markdown]
-# **What to see:** at 0.3 mbit/s, four nodes are only a little faster than one. At 3 mbit/s they are about twice as
-# fast. A cap of 10 mbit/s nearly doubles the bytes again, and saves hardly any more time. These nodes are equally fast,
-# unlike those in [Scaling and speed-up](02_scaling_and_speedup.ipynb).
+# **What to see:** at 0.3 mbit/s, four nodes are only a little faster than one. At 3 mbit/s they are over twice as fast.
+# A cap of 10 mbit/s triples the bytes again, and is slower: exchanges take CPU time, and beyond some point they save
+# too few steps to pay for it. These nodes are equally fast, unlike those in [Scaling and
+# speed-up](02_scaling_and_speedup.ipynb).
 
 # %% [markdown]
 # ## Beside other methods
@@ -285,6 +299,6 @@ print(text_table(("upload cap", "seconds", "speed-up", "MB sent by each node"), 
 #
 # ![Accuracy against bytes sent, for gossip and four other methods](../results/frontier.png)
 #
-# **What to see:** at equal bytes, gossip is within about half a point of local SGD with 4 bits: mostly behind it with
-# IID data, and mostly ahead with non-IID data. With frequent exchanges, both come within a point of all-reduce for
-# a fortieth of its bytes or less.
+# **What to see:** at equal bytes, gossip is level with local SGD with 4 bits, or ahead by less than a point. The
+# exception is its leftmost point with non-IID data, where exchanges are fixed and rare. With frequent exchanges, both
+# come within a point of all-reduce for a fortieth of its bytes or less.

@@ -5,7 +5,7 @@
 # and take the next exchange apart. The trainer and the exchange are those of a live node, but we call them directly,
 # without a network.
 #
-# The messages here have the plain 4-bit form. A node whose exchanges take less than 2 MB/s uses a more compact form;
+# The messages here have the plain 4-bit form. A node that is short of bandwidth uses a more compact form;
 # [Bandwidth versus convergence](01_bandwidth_versus_convergence.ipynb) compares the two.
 
 # %% tags=["hide-input"]

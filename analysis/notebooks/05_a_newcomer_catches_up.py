@@ -73,7 +73,7 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** the newcomer's curve begins at the level of the others, who needed over 15 seconds to get there.
-# Their accuracy keeps rising after it joins. The slower link only makes the shaded wait longer: about two seconds
+# Their accuracy keeps rising after it joins. The slower link only makes the shaded wait longer: about three seconds
 # instead of half a second.
 #
 # ## What joining costs
@@ -102,7 +102,7 @@ parameters = sum(layer.parameters for layer in gossip.experiment(DIGITS).layers)
 print(f"\nThe model has {parameters:,} parameters, which take {4 * parameters / 1e3:.0f} kB in float32.")
 
 # %% [markdown]
-# **What to see:** after only a few steps of its own, the newcomer is at least as accurate as the others, and it ends
+# **What to see:** after only a few steps of its own, the newcomer is about as accurate as the others, and it ends
 # with the same accuracy as they do. All three members serve parts of the download. It holds both the parameters and the
 # optimizer's momentum, but in 8 bits each, so it is smaller than the parameters alone would be in float32.
 #
