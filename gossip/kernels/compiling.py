@@ -25,6 +25,7 @@ from typing import Any
 
 import llvmlite.binding as llvm
 from numba import njit, types
+from numba.core import event
 from numba.core.caching import IndexDataCacheFile
 from numba.core.ccallback import CFunc
 from numba.core.runtime import rtsys
@@ -107,6 +108,25 @@ def has_machine_code(compiled) -> bool:
 def kernel_cache_path(compiled) -> Path:
     """Return the folder in which a kernel's machine code is kept."""
     return Path(compiled._cache._cache_file._cache_path)
+
+
+def on_first_compilation(report: Callable[[], object]) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which `report` is called when Numba first compiles. Loading from the cache does not count."""
+    return event.install_listener("numba:compile", _FirstCompilation(report))
+
+
+class _FirstCompilation(event.Listener):
+    def __init__(self, on_compiling: Callable[[], object]) -> None:
+        self._on_compiling = on_compiling
+        self._has_reported = False
+
+    def on_start(self, _: event.Event) -> None:
+        if not self._has_reported:
+            self._has_reported = True
+            self._on_compiling()
+
+    def on_end(self, _: event.Event) -> None:
+        pass
 
 
 def _is_cached(compiled) -> bool:

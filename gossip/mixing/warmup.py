@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import numpy as np
-from numba.core import event
 
 from gossip.kernels import mirroring
 from gossip.kernels.blocks import BLOCK, add_to_rows
+from gossip.kernels.compiling import on_first_compilation
 from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.config import TrustConfig
 from gossip.mixing.replica import Replica, exchange
@@ -18,25 +18,9 @@ from gossip.rule import low_rank
 from gossip.rule.outer_momentum import OuterMomentum
 
 
-class _FirstCompilation(event.Listener):
-    """Calls a function when Numba first compiles something. Loading from the cache does not count."""
-
-    def __init__(self, on_compiling: Callable[[], object]) -> None:
-        self._on_compiling = on_compiling
-        self._has_reported = False
-
-    def on_start(self, _: event.Event) -> None:
-        if not self._has_reported:
-            self._has_reported = True
-            self._on_compiling()
-
-    def on_end(self, _: event.Event) -> None:
-        pass
-
-
 def warm_up(on_compiling: Callable[[], object] = lambda: None) -> None:
     """Compile or load the kernels. `on_compiling` is called once if any must be compiled, which takes a while."""
-    with event.install_listener("numba:compile", _FirstCompilation(on_compiling)):
+    with on_first_compilation(on_compiling):
         _run_kernels()
 
 
