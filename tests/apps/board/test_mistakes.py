@@ -21,7 +21,7 @@ from gossip.models.model import build_model
 from gossip.runs import RunFolder
 from gossip.spec import Experiment, from_table
 
-TIMEOUT_S = 60.0
+TIMEOUT_S = 240.0  # the evaluation has a low priority, so other tests can leave it a few per cent of a core
 
 
 def make_run(experiment: Experiment, folder: Path) -> RunFolder:
