@@ -54,6 +54,7 @@ POLL_INTERVAL_S = 0.3  # interval between requests for the member list while a c
 # Limit on concurrent dials to members that have not confirmed a command. A few dials are enough, because each dialed
 # member also reports its neighbours' confirmations.
 CONCURRENT_DIALS_MAX = 4
+STOP_DIALS_TIMEOUT_S = 1.0  # how long these dials may delay a stop, as they do if a firewall drops them
 # Timeout for collecting versions and names. A member behind a firewall must not delay `gossip status` for long.
 NAMES_TIMEOUT_S = 1.5
 # Limits on the members dialed to collect names, concurrently and in total. Each member reports the names of about eight
@@ -222,6 +223,10 @@ class SwarmClient:
         """
         # Our links may close: a ban may hit the member that admitted us, and a rollback restarts all members.
         may_lose_links = command.name in (BAN, ROLLBACK)
+        if command.name == "stop":
+            # Members can leave before they have passed on each other's confirmations, so link with more of them first.
+            self._dial_unconfirmed(self.alive_members())
+            self._wait(lambda: not self._dialer, STOP_DIALS_TIMEOUT_S)
         self._command = command
         self._on_command(command)
         if key is not None:
