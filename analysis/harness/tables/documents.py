@@ -104,7 +104,7 @@ def headlines() -> str:
         f"One node takes {alone_s / swarm_s:.0f} times as long to reach {median(RESNET, alone, 'accuracy, %')} %. "
         f"With different mixes of classes, the eight reach {median(RESNET, non_iid_swarm, 'accuracy, %')} % for "
         f"{median(RESNET, non_iid_swarm, 'MB')} MB. "
-        "Each was run once. Real nodes gain less, because they also spend CPU time on detecting bad updates.",
+        "Each was run once.",
         "**Bytes.** Eight simulated nodes with different mixes of MNIST's digits reach an accuracy of "
         f"{accuracy_and_traffic('gossip, default settings')} sent by each. "
         f"Averaging full gradients at every step reaches {accuracy_and_traffic('all-reduce, float32')}. "
