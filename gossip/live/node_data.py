@@ -146,9 +146,10 @@ class OwnData(InMemoryData):
         if self.shared:
             remark = "features can reveal what a photo shows" if prefix else "the others stay here"
             return [
-                f"{prefix}{self._shared_count:,} of them go to all members ({_format_size(*self.shared)}); {remark}"
+                f"{prefix}{self._shared_count:,} of your samples go to all members ({_format_size(*self.shared)}); "
+                f"{remark}"
             ]
-        lines = ["they stay on this machine"]
+        lines = ["your samples stay on this machine"]
         if is_founder:
             example_payload, count = serialise_shared_samples(self.dataset, SUGGESTED_SHARE)
             lines.append(

@@ -300,6 +300,15 @@ def test_sharing_warns_which_text_values_peers_see() -> None:
     assert "these category values: site: north" in start("node t.csv --share 10%").output
 
 
+@pytest.mark.parametrize(
+    ("option", "text"), [("", "your samples stay on"), ("--share 10%", "of your samples go to all")]
+)
+def test_start_says_what_happens_to_the_samples(option: str, text: str) -> None:
+    """The line follows the one about category values, so a pronoun would seem to mean those."""
+    Path("t.csv").write_text("age,site,label\n" + "".join(f"{n},north,{n % 2}\n" for n in range(20)))
+    assert text in start(f"node t.csv {option}").output
+
+
 def test_new_port_that_is_taken_is_refused() -> None:
     start(FOUNDER)
     with socket.create_server(("127.0.0.1", 0)) as other, pytest.raises(GossipError, match="cannot be used"):
