@@ -343,8 +343,7 @@ def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str) -> Non
     Prints the accuracy, the confusion matrix, and the samples that the model gets wrong with the highest probability.
     The model can be a run's model or any model file, since the file describes its own layers. With --data-dir, a model
     for tabular data can also be evaluated on all rows of another table (--data-dir test.csv), and a model with a
-    backbone on a folder of new photos. If members trained on their own data, only the samples that a member would hold
-    out are evaluated.
+    backbone on a folder of new photos. Of a member's own data, only the held-out samples are evaluated.
     """
     from gossip.commands.evaluate import evaluate_run
 
@@ -366,8 +365,9 @@ def predict(run: str, image: Path, more: tuple[Path, ...], out: Path | None, inv
     """Classify pictures, or the rows of a table, with a trained model.
 
     IMAGE is a picture of any size. For one picture, the most likely classes are printed. For several pictures, a folder
-    or a table, the most likely class of each picture or row is printed. Unreadable pictures are reported and skipped.
-    Rows with unknown categories, unreadable cells or numbers in a different unit are counted and marked.
+    or a table, the predicted class of each is printed. After training with class weights, that can be a rare class
+    that is not the most likely one. Unreadable pictures are reported and skipped. Rows with unknown categories,
+    unreadable cells or numbers in a different unit are counted and marked.
     """
     from gossip.commands.evaluate import predict_image
     from gossip.commands.predict_many import is_batch_input, predict_many

@@ -26,8 +26,8 @@ def export(model: str, out: Path, is_onnx: bool) -> None:
     A model of photos includes its pretrained backbone. Give it the central square of each upright photo, resized to
     the size that this command prints.
 
-    For tabular data, the input is "rows", float32[n, columns]. It takes the table's raw values, which the model scales
-    itself. The column names are in the metadata.
+    For tabular data, the input is "rows", float32[n, columns]. The metadata name the columns. You compute the
+    derived ones, such as "log(price)" or "sex = male", and the model scales all of them itself.
 
     This needs the onnx package. If it is missing, the command says how to install it.
 
