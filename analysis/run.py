@@ -19,6 +19,7 @@ An interrupted benchmark keeps its finished cells. Live runs need an idle machin
 
 from __future__ import annotations
 
+import platform
 import random
 import sys
 from collections.abc import Sequence
@@ -28,11 +29,12 @@ from pathlib import Path
 
 from notebooks.stored import stale_notebooks
 
+from gossip.errors import GossipError
 from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, process_pool, run_script
 from harness.plots import save_figure
 from harness.quick import command as quick
 from harness.tables import bandwidth_plot, caps_plot, curve_plot, documents, race_plot, range_plot, rows
-from harness.tables.benchmark import Benchmark, Case, matches
+from harness.tables.benchmark import TEXTS_PYTHON, Benchmark, Case, matches
 from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES, HEALTHY, LANGUAGE_MODEL, RACE, RESNET
 
 sys.path.append(str(Path(__file__).parent / "bench"))
@@ -100,6 +102,16 @@ def measure(
             workers.shutdown(cancel_futures=True)
 
 
+def refuse_mixed_texts(benchmark: Benchmark, cases: Sequence[Case]) -> None:
+    """Raise GossipError if measuring these cases would put losses on different texts into one table."""
+    is_measured = {case in cases for case in benchmark.cases() if benchmark.reads_texts(case)}
+    if is_measured == {True, False} and platform.python_version() != TEXTS_PYTHON:
+        raise GossipError(
+            f"{benchmark.name}: the texts are files of Python {platform.python_version()}, and the other rows have "
+            f"those of {TEXTS_PYTHON}; use that Python, or measure the whole table with --again"
+        )
+
+
 def repeat(benchmarks: Sequence[Benchmark], count: int, only: Sequence[str] = ()) -> bool:
     """Rerun `count` random rows, and return whether each metric is reproduced to within its spread over the seeds."""
     candidates = [(table, row) for table in benchmarks for row in rows.read(table.name) if row.seed in table.seeds]
@@ -159,8 +171,13 @@ def main() -> None:
         sys.exit(1 if stale else 0)
     if options.repeat:
         sys.exit(0 if repeat(benchmarks_to_run, options.repeat, options.only) else 1)
-    for benchmark in benchmarks_to_run if options.names or options.confirm else ():
-        cases = selected(benchmark.cases() if options.again else benchmark.stale_cases())
+    plan = [
+        (benchmark, selected(benchmark.cases() if options.again else benchmark.stale_cases()))
+        for benchmark in (benchmarks_to_run if options.names or options.confirm else ())
+    ]
+    for benchmark, cases in plan:
+        refuse_mixed_texts(benchmark, cases)
+    for benchmark, cases in plan:
         measure(benchmark, cases, options.confirm, options.processes, options.keep_rates)
         print(documents.table(benchmark), end="\n\n", flush=True)
     for path in documents.DOCUMENTS:

@@ -20,7 +20,7 @@ import pytest
 import run
 
 import gossip
-from gossip.errors import DataError
+from gossip.errors import DataError, GossipError
 from harness.race.environments import REQUIREMENTS
 from harness.tables import bandwidth_plot, catalog, derived, documents, revisions, rows
 from harness.tables.benchmark import TUNING_SEED, Benchmark, Column, matches
@@ -286,3 +286,27 @@ def test_partly_measured_table_is_plotted_at_the_bits_actually_sent(
     first, *others = bandwidth_plot.figure().axes
     assert first.lines[0].get_xydata().tolist() == [[0.04, 2.1]]
     assert not any(panel.has_data() for panel in others)
+
+
+@pytest.mark.parametrize(
+    ("python", "arguments", "is_refused"),
+    [
+        ("3.11.2", "--only method=gossip", True),
+        ("3.11.7", "--only method=gossip", False),
+        ("3.11.2", "--only task=convnet --only method=gossip", False),
+        ("3.11.2", "", False),
+    ],
+)
+def test_rows_with_another_pythons_texts_are_not_mixed_with_stored_ones(
+    python: str, arguments: str, is_refused: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Debian's files give a loss that is 0.07 lower, which is more than the methods differ."""
+
+    def measure(*_: object) -> None:
+        raise InterruptedError
+
+    monkeypatch.setattr(run, "measure", measure)
+    monkeypatch.setattr("platform.python_version", lambda: python)
+    monkeypatch.setattr(sys, "argv", ["run.py", "bandwidth", "--again", *arguments.split()])
+    with pytest.raises(GossipError if is_refused else InterruptedError):
+        run.main()

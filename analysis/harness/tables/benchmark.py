@@ -22,6 +22,7 @@ from harness.tables.rows import Kind, Row
 Case = dict[str, Any]
 TUNING_SEED = 1
 DOUBLINGS_MAX = 4  # how often tuning may double or halve a setting
+TEXTS_PYTHON = "3.11.7"  # the Python whose source, manual and C headers are the texts of the stored rows
 
 
 def is_current(row: Row) -> bool:
@@ -89,6 +90,7 @@ class Benchmark:
     # Returns another case whose tuned settings a case takes over if they are stored, or None to tune the case itself.
     tuned_like: Callable[[Case], Case | None] | None = None
     seeds: Sequence[int] = (41, 42, 43)
+    has_texts: bool = False  # whether it trains on files of the running Python, unless a case has another task
 
     def case(self, line: str, column: str) -> Case | None:
         """Return the arguments of a cell, or None if those of its line and its column conflict."""
@@ -104,6 +106,10 @@ class Benchmark:
 
     def case_kind(self, case: Case) -> Kind:
         return "live" if case.get("method") == self.live_method else self.kind
+
+    def reads_texts(self, case: Case) -> bool:
+        """Return whether a case's result depends on the version of Python, since it trains on Python's own files."""
+        return self.has_texts and case.get("task", "text") == "text"
 
     def reported_rows(self, case: Case | None, stored_rows: Sequence[Row]) -> list[Row]:
         """Return the rows that a cell reports, without the rows that only tuned its learning rate."""

@@ -162,6 +162,7 @@ CONDITIONS = Benchmark(
 )
 BANDWIDTH = Benchmark(
     name="bandwidth",
+    has_texts=True,
     module="harness.tasks.bandwidth.comparison",
     tunes=["rate"],
     tuned_like=gossip_on_the_usual_budget,
@@ -180,6 +181,7 @@ BANDWIDTH = Benchmark(
 )
 BANDWIDTH_LONG = Benchmark(
     name="bandwidth-long",
+    has_texts=True,
     module="harness.tasks.bandwidth.comparison",
     tunes=["rate"],
     heading="mixed texts",
@@ -199,6 +201,7 @@ BANDWIDTH_LONG = Benchmark(
 )
 BANDWIDTH_LIVE = Benchmark(
     name="bandwidth-live",
+    has_texts=True,
     module="harness.tasks.bandwidth.live",
     kind="live",
     seeds=(41,),
@@ -300,6 +303,7 @@ RULE = Benchmark(
 )
 SLOW_LINK_RULE = Benchmark(
     name="slow-link-ablation",
+    has_texts=True,
     module="harness.tasks.bandwidth.ablation",
     heading="switched off",
     lines={
@@ -412,6 +416,7 @@ SPEED = Benchmark(
 )
 LARGE = Benchmark(
     name="large-models",
+    has_texts=True,
     module="fine_tune",
     live_method="gossip",
     heading="method",
@@ -432,6 +437,7 @@ LARGE = Benchmark(
 )
 LARGE_ON_A_BUDGET = Benchmark(
     name="large-models-capped",
+    has_texts=True,
     module="fine_tune",
     live_method="gossip",
     seeds=(41,),
@@ -448,6 +454,7 @@ LARGE_ON_A_BUDGET = Benchmark(
 )
 LANGUAGE_MODEL = Benchmark(
     name="language-model",
+    has_texts=True,
     module="harness.tasks.language_model",
     seeds=(41,),
     heading="training",
