@@ -237,6 +237,17 @@ def test_unanswered_probe_leads_to_suspicion_then_death(membership: Membership) 
     assert state_of(membership, A) == State.DEAD
 
 
+@pytest.mark.parametrize(("sender", "state"), [(A, State.ALIVE), (B, State.SUSPECT)])
+def test_any_message_from_the_target_prevents_suspicion(membership: Membership, sender: bytes, state: State) -> None:
+    """On a full link, the answer to a probe waits behind other data. If these stop too, the next probe notices."""
+    wait_for_probe(membership, A, now=0.0)
+    membership.on_heard(sender, now=2.1)
+    wait(membership, 2.1, 2 * PROBE_TIMEOUT_S, (A,))
+    assert state_of(membership, A) == state
+    wait(membership, 2.1 + 2 * PROBE_TIMEOUT_S, PROBE_INTERVAL_S + 2 * PROBE_TIMEOUT_S + SUSPICION_S + 0.1, (A,))
+    assert state_of(membership, A) == State.DEAD
+
+
 def test_probe_timeout_adapts_to_round_trip_time() -> None:
     """Answers after the timeout are measured too. A single slow answer is ignored."""
     probes = Probes()

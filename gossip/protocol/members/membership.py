@@ -216,6 +216,7 @@ class Membership:
     def on_heard(self, peer: bytes, now: float) -> list[Effect]:
         """Record that a message arrived from `peer`, and stop suspecting that peer."""
         self._contact_at[peer] = now
+        self._probes.on_heard(peer)
         self.late_refutations.on_heard(peer)
         return self._on_contact(peer, now) if peer in self.members.suspects else []
 
@@ -481,6 +482,8 @@ class Membership:
         if probe.on_behalf_of is not None or probe.helpers is not None:
             del self._probes[number]
             if probe.on_behalf_of is not None or self.members.state_of(probe.target) != State.ALIVE:
+                return []
+            if probe.has_heard_target:  # it is alive, and its answer waits behind other data on a full link
                 return []
             return self._suspect(self.members[probe.target], now, "no answer, directly or through others")
         candidates = [peer for peer in linked if peer != probe.target and self.is_alive(peer)]

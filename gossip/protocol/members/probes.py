@@ -35,6 +35,7 @@ class Probe:
     deadline: float
     on_behalf_of: ProbeRequester
     helpers: tuple[bytes, ...] | None = None  # peers asked to probe the target for us; None before that
+    has_heard_target: bool = False  # whether any message from the target has arrived since the probe began
 
 
 class Probes(dict[int, Probe]):
@@ -82,6 +83,12 @@ class Probes(dict[int, Probe]):
         earlier_s = self._round_trips_s.get(peer, ())[1 - ROUND_TRIPS_KEPT :]
         put_newest(self._round_trips_s, peer, (*earlier_s, min(now - sent_at, ROUND_TRIP_MAX_S)), TABLE_ENTRIES_MAX)
         self._shortest_round_trip_s = min(map(min, self._round_trips_s.values()))
+
+    def on_heard(self, peer: bytes) -> None:
+        """Record that a message arrived from `peer`."""
+        for probe in self.values():
+            if probe.target == peer:
+                probe.has_heard_target = True
 
     def forget(self, target: bytes) -> None:
         """Drop the probes of `target`."""
