@@ -107,7 +107,8 @@ def test_short_run_includes_all_nodes_and_ends_near_its_sample_budget(
 
 @pytest.mark.slow
 def test_very_short_run_warns_once(start: Start, write_spec: WriteSpec) -> None:
-    run = start("train", str(write_spec(train_samples=320)), "--nodes", "2")
+    """Nodes need 0.1 s to notice the end. With small batches, a fast CPU makes hundreds of steps in that time."""
+    run = start("train", str(write_spec(model_preset="mlp", train_batch=2048, train_samples=4096)), "--nodes", "2")
     assert run.wait(60.0) == 0
     assert run.out.read_text().count("the run ended after only") == 1, run.diagnostics()
 
