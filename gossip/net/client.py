@@ -108,7 +108,7 @@ class SwarmClient:
         self._dialed_for_names: set[bytes] = set()  # members already dialed for names, successfully or not
         self._member_list_received_at = 0.0  # when the last member list came
         self._linked_peers: dict[bytes, None] = {}
-        self._dialed_for_links: set[bytes] = set()  # members that were dialed for a lasting link
+        self._dialed_for_links: dict[bytes, str] = {}  # members that were dialed for a lasting link, and where
         self._swarm_id = swarm
         self._swarm_key = b""  # the secret swarm key, once a member has admitted us
         self._command: Command | None = None  # the latest command, which is sent over every new link
@@ -202,7 +202,7 @@ class SwarmClient:
 
         self._wait(is_complete, within_s)
         self._pending_name_dials.clear()
-        for key in self._dialed_for_names - dialed_before - self._dialed_for_links:
+        for key in self._dialed_for_names - dialed_before - self._dialed_for_links.keys():
             self._linked_peers.pop(key, None)
             self._dialer.hang_up(key)
 
@@ -225,8 +225,7 @@ class SwarmClient:
         may_lose_links = command.name in (BAN, ROLLBACK)
         if command.name == "stop":
             # Members can leave before they have passed on each other's confirmations, so link with more of them first.
-            self._dial_unconfirmed(self.alive_members())
-            self._wait(lambda: not self._dialer, STOP_DIALS_TIMEOUT_S)
+            self._wait(self._has_dialed_enough_members, STOP_DIALS_TIMEOUT_S)
         self._command = command
         self._on_command(command)
         if key is not None:
@@ -259,7 +258,7 @@ class SwarmClient:
         """Dial all members concurrently until one admits this client. Raises NetworkError if none does."""
         refusals: dict[bytes, LinkRefused] = {}
         for addresses, key in endpoints:
-            self._dialed_for_links.add(key)
+            self._dialed_for_links[key] = addresses
             self._dialer.dial(key, addresses)
         slowest_s = max((meeting_points_timeout_s(addresses) for addresses, _ in endpoints), default=0.0)
         deadline = time.perf_counter() + WELCOME_TIMEOUT_S + slowest_s
@@ -383,17 +382,24 @@ class SwarmClient:
     def _request_members(self) -> None:
         self._send(self._linked_peers, MembersRequest())
 
+    def _has_dialed_enough_members(self) -> bool:
+        """Dial more members if there is room for them, and return whether all dials have ended."""
+        self._dial_unconfirmed(self.alive_members())
+        return not self._dialer
+
     def _dial_unconfirmed(self, unconfirmed: Iterable[MemberRecord]) -> None:
         """Dial some members that have not confirmed a command, to ask them directly.
 
-        Their confirmations may not yet have reached the members that we are linked with.
+        Their confirmations may not yet have reached the members that we are linked with. Each member is dialed once,
+        and again if its address has changed, as after a restart.
         """
         for record in unconfirmed:
             if len(self._dialer) >= CONCURRENT_DIALS_MAX or len(self._linked_peers) >= LINKS_DIALED_MAX // 2:
                 return
-            if record.update.address and record.update.key not in self._dialed_for_links:
-                self._dialed_for_links.add(record.update.key)
-                self._dialer.dial(record.update.key, record.update.address)
+            key, address = record.update.key, record.update.address
+            if address and key not in self._dialer and self._dialed_for_links.get(key) != address:
+                self._dialed_for_links[key] = address
+                self._dialer.dial(key, address)
 
     def _send(self, peers: Iterable[bytes], message: Message) -> None:
         frame = wire.encode_message(message)

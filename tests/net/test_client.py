@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import socket
 import time
 from collections.abc import Callable
 from typing import Any
@@ -77,10 +78,11 @@ def test_client_dials_peer_to_learn_name_of_member_behind_nat(make_node: MakeNod
         assert client.is_linked
 
 
+@pytest.mark.parametrize("has_old_address", [False, True])
 def test_stop_is_confirmed_although_the_contacted_member_leaves_at_once(
-    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
+    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch, has_old_address: bool
 ) -> None:
-    """The client knows only the address of `first`, which exits before it has heard from `second`."""
+    """The client knows only the current address of `first`, which exits before it has heard from `second`."""
     monkeypatch.setattr("gossip.net.client.STOP_DIALS_TIMEOUT_S", TIMEOUT_S)
     canonical = spec.load("mnist-mlp").canonical()
     first, second = make_node(spec=canonical), make_node(spec=canonical)
@@ -98,7 +100,10 @@ def test_stop_is_confirmed_although_the_contacted_member_leaves_at_once(
     connect(second, first)
     poll_until(lambda: second.key in first_node.membership.members, first, second)
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=time.time())
-    with running(first, second), SwarmClient(permit, [(first.address, first.key)]) as client:
-        client.refresh(TIMEOUT_S)
-        assert len(client.alive_members()) == 2
-        assert client.broadcast_command(OwnerKey.new().command(client.swarm, 1, "stop"), TIMEOUT_S) == []
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        old_endpoints = [(f"127.0.0.1:{closed_port.getsockname()[1]}", second.key)] if has_old_address else []
+        with running(first, second), SwarmClient(permit, [(first.address, first.key), *old_endpoints]) as client:
+            client.refresh(TIMEOUT_S)
+            assert len(client.alive_members()) == 2
+            assert client.broadcast_command(OwnerKey.new().command(client.swarm, 1, "stop"), TIMEOUT_S) == []
