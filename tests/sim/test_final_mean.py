@@ -111,6 +111,18 @@ def test_lost_messages_only_cost_time() -> None:
     assert run.error(run.finish()) < 0.002
 
 
+@pytest.mark.parametrize("after_s", [0.06, 0.08, 0.1])
+def test_two_members_end_with_one_model_after_their_link_breaks(after_s: float) -> None:
+    """The link comes back before the other member's state does, so for a moment nobody seems ready for a new plan."""
+    run = Run(2)
+    run.stop()
+    run.swarm.run(after_s)
+    network = run.swarm.network
+    (link,) = network._hosts[run.swarm.key_of("n0")].links.values()
+    network._break(link)
+    run.finish()
+
+
 def test_unrelated_model_is_left_out_and_replaced() -> None:
     run = Run(4)
     run.trainers["n1"].x[:] *= -40

@@ -361,11 +361,11 @@ class FinalMean:
             others = (member for member in self._membership.alive() if not self.is_separated_from(member))
             may_connect = any(is_alive_with_model(member) and member.key not in self._peers for member in others)
             return [] if may_connect and now < self._linked_at + RECONNECT_S else self._give_up()
-        if not self.plan.attempt:
+        has_lost_owner = any(map(self._is_owner_lost, range(len(self._shares))))
+        if not self.plan.attempt or has_rejected_owner or has_lost_owner or self._is_stalled(now):
+            # This includes a neighbour that has just reconnected, and whose state is still on its way.
             if any(self._stage_of(peer) == MeanStage.WAITING for peer in awaited):
                 return []
-            effects = self._propose(now)
-        elif has_rejected_owner or self._is_stalled(now) or any(map(self._is_owner_lost, range(len(self._shares)))):
             effects = self._propose(now)
         for number, share in enumerate(self._shares):
             if self._has_trees and not self.plan.digest:
