@@ -154,9 +154,9 @@ class AuditConfig:
 
     # -- The gradient ------------------------------------------------------------------------------------
 
-    # Minimum cosine between the reported and the recomputed gradient. For honest members it differs from 1 by less than
-    # 1e-4. A higher value accuses members whose hardware rounds differently. A lower value accepts the gradient of a
-    # similar batch.
+    # Minimum cosine between the reported and the recomputed gradient. For honest members it is 1, or about 0.998 if
+    # rounding switches a ReLU on or off. A higher value accuses members whose hardware rounds differently. A lower
+    # value accepts the gradient of a similar batch.
     gradient_cosine_min: float = 0.97
     # Largest ratio between the two gradients' norms. A higher value accepts rescaled gradients. A lower value accuses
     # members because of rounding errors.

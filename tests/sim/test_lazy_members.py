@@ -173,7 +173,10 @@ IN_CI = ("non-IID data",)  # the other settings run only in soak tests
     [pytest.param(kind, marks=pytest.mark.slow if kind in IN_CI else pytest.mark.soak) for kind in HONEST_SETTINGS],
 )
 def test_audit_never_accuses_honest_members(kind: str) -> None:
-    """With all of these settings, the member's gradient matches the auditor's up to rounding."""
+    """With all of these settings, the member's gradient matches the auditor's up to rounding.
+
+    Now and then, rounding the parameters to 24 bits switches a ReLU on or off, which changes one sample's gradient.
+    """
     train = {"samples": 200_000, "learning_rate": 0.1} | HONEST_SETTINGS[kind]
     data, exchange = train.pop("data", ""), train.pop("exchange", "")
     layers = json.dumps(train.pop("layers", ["dense 32", "relu", "dense classes"]))
@@ -185,4 +188,5 @@ def test_audit_never_accuses_honest_members(kind: str) -> None:
     for name, member_verdicts in swarm.audit_all().items():
         print(name, summarise_verdicts(member_verdicts))
         assert not [verdict for verdict in member_verdicts if verdict.outcome == "unsound"]
-        assert min(verdict.figures["gradient_cosine"] for verdict in member_verdicts) > 0.999
+        cosines = [verdict.figures["gradient_cosine"] for verdict in member_verdicts]
+        assert np.median(cosines) > 0.9999 and min(cosines) > 0.99
