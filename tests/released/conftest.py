@@ -2,7 +2,7 @@
 
 `stored/` has files that the releases made (see `archives.py`), and `interface/` lists the releases' commands, keys and
 names. If a test here fails, users' files or programs would break: change the code, not these records.
-tests/net/test_versions.py and test_live_members.py cover the wire protocol.
+tests/net/test_versions.py covers the wire protocol.
 """
 
 from __future__ import annotations

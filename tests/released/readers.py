@@ -103,7 +103,7 @@ def model(path: str) -> Any:
 
     portable = read(Path(path))
     names = ("x", "classes", "mean", "std", "columns", "label", "dtype", "backbone", "backbone_sha256")
-    names += ("formats", "privacy")
+    names += ("formats", "privacy", "calibration")
     return {name: getattr(portable, name) for name in names if hasattr(portable, name)}
 
 
@@ -149,8 +149,11 @@ def exported(run: str) -> Any:
     values = np.arange(np.prod(shape)).reshape(shape).astype(dtype)
     (logits,) = ReferenceEvaluator(network).run(None, {source.name: values})
     names = [item.name for item in (source, *network.graph.output)]
-    formats = [json.loads(entry.value) for entry in network.metadata_props if entry.key == "formats"]
-    return {"names": names, "classes": printed["classes"], "logits": logits.tolist(), "formats": formats}
+    metadata = {
+        key: [json.loads(entry.value) for entry in network.metadata_props if entry.key == key]
+        for key in ("formats", "offsets")
+    }
+    return {"names": names, "classes": printed["classes"], "logits": logits.tolist(), **metadata}
 
 
 # -- Since 8b88276 ----------------------------------------------------------------------------------
@@ -334,4 +337,34 @@ def weighted_loop(path: str) -> Any:
     from tests.released.torch_loop import WeightedLoop
 
     loop = WeightedLoop()
+    return {"member": loop.load(path), "state": loop.state()}
+
+
+# -- Since dfcc36a8 ---------------------------------------------------------------------------------
+
+
+def model_digests(run: str) -> Any:
+    """Return the digest in a run's model file, and the one that its parameters have now."""
+    import safetensors
+
+    from gossip.models.portable import model_digest, read
+
+    path = Path(run, "model.safetensors")
+    with safetensors.safe_open(path, "np") as file:
+        stored = file.metadata()["model_digest"]
+    return {"file": stored, "computed": model_digest(read(path).x)}
+
+
+def numpy_loop(path: str) -> Any:
+    """Like `saved_loop`, for a file of `gossip.arrays.save`."""
+    from tests.released.array_loop import NumpyLoop
+
+    loop = NumpyLoop()
+    return {"member": loop.load(path), "state": loop.state()}
+
+
+def jax_loop(path: str) -> Any:
+    from tests.released.array_loop import JaxLoop
+
+    loop = JaxLoop()
     return {"member": loop.load(path), "state": loop.state()}

@@ -13,6 +13,7 @@ import json
 import runpy
 import sys
 import traceback
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 from unittest.mock import patch
@@ -32,12 +33,13 @@ def stop(parser: Any, *_: Any, **__: Any) -> NoReturn:
     raise ParserReached(parser)
 
 
-def capture_parser(script: Path) -> Any:
+def capture_parser(script: Path, subcommands: Sequence[str] = ()) -> Any:
     """Run a script with the import path of `python SCRIPT`, and return its argparse parser or click command."""
     with (
         patch.object(argparse.ArgumentParser, "parse_known_args", stop),
         patch.object(click.Command, "main", stop),
         patch.object(sys, "path", [str(script.resolve().parent), *sys.path[1:]]),
+        patch.object(sys, "argv", [str(script), *subcommands]),
         patch.object(sys, "stdin", io.StringIO()),
         contextlib.redirect_stdout(sys.stderr),
     ):
@@ -60,7 +62,7 @@ def forget_modules_in(folder: Path) -> None:
 def check(name: str) -> list[str]:
     """Return the breaking changes of a script. `name` is its path, followed by any subcommands."""
     path, *subcommands = name.split()
-    parser = capture_parser(CHECKOUT / path)
+    parser = capture_parser(CHECKOUT / path, subcommands)
     is_click = isinstance(parser, click.Command)
     options = settings.click_settings(parser, subcommands) if is_click else settings.argparse_settings(parser)
     return settings.breaking_changes(settings.released("scripts")[name], options)

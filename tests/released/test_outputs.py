@@ -81,6 +81,7 @@ def test_a_simulation_keeps_its_result_and_events() -> None:
     assert_events(events, "training", "status", "pacing", "evaluated", "checkpoint_saved", "leaving")
     assert_events(events, "link_up", "link_down", "member_alive", "member_suspect", "reachability")
     assert_events(events, "exchange_answered", "exchange_mixed", "fragment_given", "donors_compared", "state_received")
+    assert_events(events, "mean_planned", "final_model")
     assert_events(events, *released("events").keys() & {event["event"] for event in events})
 
 

@@ -34,10 +34,11 @@ TWO_MEMBER_RUNS = [
     ("b17fee4", "stopped"),
     ("a4f7bdc", "own"),
     ("6f590ca9", "own"),
+    ("dfcc36a8", "stopped"),
 ]
 # These fields may differ after restoring. `seen_at` is deliberately reset (mixing/trust.py). The other two fields
 # belong to heuristics that no longer exist.
-NOT_RESTORED = re.compile(r"/counters/policy/(alignment|trust/peers/\d+/1/(seen_at|is_proven)):")
+NOT_RESTORED = re.compile(r"/counters/policy/(alignment|(low_rank_)?trust/peers/\d+/1/(seen_at|is_proven)):")
 
 
 @pytest.fixture
@@ -81,7 +82,8 @@ def test_two_stopped_members_resume_and_finish(release: str, name: str, restored
         assert result["outcome"] == "finished"
         assert result["exchanges"] > checkpoint["notes"]["node"]["exchanges"]["completed"]
 
-    if ledger := recorded_answers(release).get("ledger"):  # the first member is private, and spends nothing more
+    ledger = recorded_answers(release).get("ledger")
+    if ledger and name == "own":  # the first member is private, and spends nothing more
         assert [results[0]["epsilon"], results[0]["delta"]] == ledger["total"]
         assert len(answer("ledger")["releases"]) == len(ledger["releases"])
     if release == "6f590ca9":  # a restart reads the tables again, with the schema and the group of the first start

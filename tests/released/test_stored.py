@@ -19,8 +19,14 @@ from tests.released import readers
 from tests.released.archives import LOCAL_ADDRESS, RELEASES, contents, recorded_answers, unpacked, working_in
 from tests.released.comparing import changed_values
 
-BYTES_MAX = 3_000_000
-PACKAGE_BY_READER = {"saved_loop": "torch", "weighted_loop": "torch", "exported": "onnx", "board_notes": "starlette"}
+BYTES_MAX = 3_200_000
+PACKAGE_BY_READER = {
+    "saved_loop": "torch",
+    "weighted_loop": "torch",
+    "jax_loop": "jax",
+    "exported": "onnx",
+    "board_notes": "starlette",
+}
 # The answers to these questions depend on the processor's rounding. All other answers must be exactly equal.
 INEXACT_QUESTIONS = ("gossip eval", "gossip predict", "exported", "cached_photo", "prepared_anew")
 TOLERANCE = 1e-3

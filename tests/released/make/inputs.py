@@ -140,6 +140,17 @@ def visits(path: str, homes: range, visits_each: int, *, needs_schema: bool = Tr
     Path(path).write_text("\n".join(lines) + "\n")
 
 
+def survey(path: str, *, is_recoded: bool = False) -> None:
+    """Write a table of answers, which has no column that identifies its rows.
+
+    If `is_recoded`, the same people's answers have other words and column names, so only the columns' patterns remain.
+    """
+    titles, words, classes = ("abcd", "uvw", ("no", "yes")) if is_recoded else ("pqrs", "xyz", ("ill", "well"))
+    answers = np.random.default_rng(0).integers(3, size=(240, len(titles)))
+    rows = [[*(words[answer] for answer in row), classes[int(row[0] + row[1] > 1)]] for row in answers]
+    Path(path).write_text("".join(",".join(cells) + "\n" for cells in [[*titles, "label"], *rows]))
+
+
 def schemas() -> None:
     """Write the files of SCHEMAS, and the data for all of them but "visits"."""
     Path("schemas").mkdir()

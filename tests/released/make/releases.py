@@ -7,10 +7,13 @@ use that release's module and class names.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 import socket
+import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -97,6 +100,16 @@ QUESTIONS = {
         "gossip status runs/simulated-loops",
         "curves runs/simulated-loops",
         "weighted_loop weighted/loop.pt",
+    ],
+    "dfcc36a8": [
+        "gossip eval runs/finished",
+        "gossip predict runs/finished pictures/top/0.png",
+        "gossip status runs/finished",
+        "exported runs/finished",
+        "model_digests runs/finished",
+        "ledger",
+        "numpy_loop numpy/loop.npz",
+        "jax_loop jax/loop.npz",
     ],
 }
 
@@ -314,14 +327,18 @@ def private_loop() -> None:
 
 def make_6f590ca9() -> None:
     tables_with_schemas()
-    inputs.recipes()
-    for unused in (*Path("data").glob("*.zip"), Path("data/zips.toml")):
-        unused.unlink()
+    idx_recipe()
     with node("deflated", inputs.experiment("deflated", train={"optimizer": "deflated"})):
         wait_until(lambda: count_events("runs/deflated", "status") >= 3)
     saved_loop()
     loop_with_own_checkpoint()
     simulated_loops()
+
+
+def idx_recipe() -> None:
+    inputs.recipes()
+    for unused in (*Path("data").glob("*.zip"), Path("data/zips.toml")):
+        unused.unlink()
 
 
 def tables_with_schemas() -> None:
@@ -358,3 +375,85 @@ def simulated_loops() -> None:
     from tests.released.torch_loop import simulate
 
     simulate("runs/simulated-loops")
+
+
+def make_dfcc36a8() -> None:
+    released_survey()
+    idx_recipe()
+    calibrated_model()
+    non_iid = {"partition": "dirichlet(1)", "shards": 2}
+    stopped_pair("stopped", [inputs.experiment("endless", data=non_iid)], DATA)
+    saved_loop()
+    finished_loop()
+    array_loops()
+    keras_backup()
+
+
+def released_survey() -> None:
+    """Record a differentially private summary of a survey in the ledger, and keep nothing else of its run."""
+    inputs.survey("survey.csv")
+    with patch("gossip.privacy.rows.ROWS", 100):
+        finished_run("private", "survey.csv", "--epsilon", "8")
+    for folder in ("runs/private", *Path("cache").glob("table-*"), *Path("cache").glob("survey-*")):
+        shutil.rmtree(folder)
+    for experiment in Path().glob("*.toml"):
+        experiment.unlink()
+
+
+def calibrated_model() -> None:
+    """Train with class weights on unequal classes, so that the calibration has offsets as well as a scale."""
+    inputs.pictures("pictures", 60)
+    for path in sorted(Path("pictures/bottom").iterdir())[8:]:
+        path.unlink()
+    gossip("data", "prepare", "pictures", "--size", "8", "--out", "prepared/pictures")
+    shutil.rmtree("pictures")
+    inputs.pictures("pictures", 1)
+    train = SHORT | {"class_weights": "balanced"}
+    finished_run("finished", inputs.experiment("weighted", "prepared/pictures/recipe.toml", train=train))
+
+
+def finished_loop() -> None:
+    """Save the common final model of two PyTorch loops. Only such a checkpoint has the key "model_digest"."""
+    from tests.released.torch_loop import SAVED_STEPS, Loop
+
+    def train_to_the_end(loop: Loop, swarm: Any) -> None:
+        with swarm:
+            while not swarm.is_over:
+                loop.train(1)
+
+    loops = Loop(), Loop()
+    first = loops[0].join(steps=SAVED_STEPS, folder="pair/first")
+    second = loops[1].join(first.ticket, folder="pair/second")
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(train_to_the_end, loops, (first, second)))
+    assert first.digest
+    loops[0].save("finished.pt", first)
+    shutil.rmtree("pair")
+
+
+def array_loops() -> None:
+    from gossip.arrays import save
+    from tests.released.array_loop import LOOPS
+    from tests.released.torch_loop import SAVED_STEPS
+
+    for library, make_loop in LOOPS.items():
+        loop = make_loop()
+        with killed_at_the_end(loop, f"{library}/run") as swarm:
+            loop.train(SAVED_STEPS)
+            save(f"{library}/loop.npz", swarm)
+
+
+def keras_backup() -> None:
+    """Keep the backup of a fit's fourth epoch, the member's state at that time, and its run folder from the start."""
+    with tempfile.TemporaryDirectory() as home, patch.dict(os.environ, KERAS_BACKEND="jax", KERAS_HOME=home):
+        from tests.released.keras_fit import Fit
+    fit = Fit()
+
+    def keep_backup(epoch: int, logs: Any) -> None:
+        if epoch == 3:
+            shutil.copytree("keras/backup", "as-saved/backup")
+            Path("as-saved/at-backup.json").write_text(json.dumps(fit.state()))
+
+    fit.run(on_train_begin=lambda logs: shutil.copytree("keras/run", "as-saved/run"), on_epoch_end=keep_backup)
+    shutil.rmtree("keras")
+    Path("as-saved").rename("keras")
