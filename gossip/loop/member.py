@@ -353,9 +353,10 @@ class LoopMember:
     def rate_scale(self) -> float:
         """The factor by which the learning rate can be raised, compared with training on one machine.
 
-        It is 1 for a single member, and higher if several members average their models often enough.
+        It is 1 for a single member, and higher if several members average their models often enough. In a member's
+        first steps it is below 1, to lengthen a warm-up.
         """
-        return self._node.rate_scale
+        return self._trainer.policy.rule_state.gain
 
     @property
     def scales_rate(self) -> bool:

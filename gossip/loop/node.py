@@ -113,7 +113,6 @@ class BackgroundNode:
         """
         self.failure: BaseException | None = None  # the error that ended the node, if any
         self.progress = 0.0
-        self.rate_scale = 1.0
         self.downloaded_share = 0.0  # the fraction of the swarm's model that has been downloaded
         self.total_steps = 0  # the run's length, in steps of all members together
         self.members: tuple[bytes, ...] = ()  # keys of the training members, including this one
@@ -340,7 +339,6 @@ class BackgroundNode:
     def _update_attributes(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
         self.progress = node.progress.fraction_given_own_samples(self._trainer.steps)
-        self.rate_scale = node.rate_scale.value
         self.downloaded_share = node.joiner.share
         self.total_steps = node.progress.samples_total
         self.is_over = self.is_over or node.ending.has_begun

@@ -18,6 +18,7 @@ from gossip.codec.projections import RANK_MAX
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PolicyConfig
+from gossip.mixing.learning_rate import RateFactor
 from gossip.mixing.outliers import Distance, Outliers, cosine, rms
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update, Vector
@@ -52,7 +53,7 @@ class ExchangePolicy:
         self._has_common_samples = False
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # the rule's settings for the next step
-        self._scale = SetRateScale()
+        self.rate = RateFactor(self._rule, self.rule_state)
         self.steps = 0
         self._is_paused = False
         self._run_start: tuple[int, float] | None = None  # steps and progress when training started or resumed
@@ -106,7 +107,7 @@ class ExchangePolicy:
 
     def clipped_fraction(self, peer: bytes, distance: Distance | None) -> float:
         """Return the fraction of a near peer's update to keep. While training is paused, nothing is clipped."""
-        return 1.0 if self._is_paused else self.outliers.clipped_fraction(peer, distance, self._scale.top_weight)
+        return 1.0 if self._is_paused else self.outliers.clipped_fraction(peer, distance, self.rate.swarm.top_weight)
 
     def are_projections_near(self, peer: bytes, peer_projections: Vector, own_projections: Vector) -> bool:
         """Return whether a peer's low-rank projections are near enough to ours to be averaged."""
@@ -168,7 +169,9 @@ class ExchangePolicy:
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
         self._estimate_run_length(progress)
         self.outliers.period = self._low_rank_outliers.period = min(self.steps, self.rule_state.measured.period)
-        self.controls = self._controls_at(min(1.0, progress))
+        progress = min(1.0, progress)
+        self.rate.on_steps(x.reshape(-1, BLOCK), steps, progress, self.controls)
+        self.controls = self._controls_at(progress)
 
     def _estimate_run_length(self, progress: float) -> None:
         """Estimate how many steps this node would make in the whole run.
@@ -193,28 +196,12 @@ class ExchangePolicy:
             )
         return controls
 
-    def set_rate_scale(self, scale: SetRateScale) -> None:
-        self._scale = scale
-        self.rule_state.scale = scale.factor
+    def set_rate_scale(self, swarm: SetRateScale) -> None:
+        self.rate.swarm = swarm
 
     def rate_factor(self) -> float:
-        """Return the factor on the next step's learning rate. Any thread may call it.
-
-        If both the rule and `train.scaling` raise the rate, only the larger factor applies. The weight of the member's
-        data multiplies the result, but raises it no further than `train.scaling` would.
-
-        With SGD, a member that has too little weight gets larger gradients, which make up for much of that. Adam
-        divides these out, and non-IID members would lose their classes. So there, small weights move halfway to 1, and
-        all members lower their rates as far as the heaviest cannot raise its own.
-        """
-        rate = self.controls.rate
-        scale = self._scale
-        unweighted, limit = (max(rate, factor * min(1.0, rate)) for factor in (scale.factor, scale.limit))
-        weight = scale.weight
-        if self.layout.is_adam and limit:
-            h = self.controls.heterogeneity
-            weight = max(weight, weight ** (1 - h / 2)) / max(1.0, scale.top_weight * unweighted / limit) ** h
-        return min(unweighted * weight, max(unweighted, limit))
+        """Return the factor on the next step's learning rate. Any thread may call it."""
+        return self.rate.value(self.controls)
 
     def on_own_loss(self, loss: float, x: Vector, ref: Vector) -> bool:
         """Record a training loss, and return whether recent updates were reverted in x and `ref`."""
@@ -261,6 +248,7 @@ class ExchangePolicy:
         self.trust.forget_updates()
         self._low_rank_trust.forget_updates()
         self._rule.reset(self.rule_state)
+        self.rate.on_new_model()
         self._is_paused = False
         self.trust.is_training = self._low_rank_trust.is_training = True
         self._run_start = None
@@ -273,7 +261,7 @@ class ExchangePolicy:
     # -- Checkpoints ---------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """Return the policy's state as plain JSON: the record of each peer, and the persistence of updates.
+        """Return the policy's state as plain JSON: the record of each peer, the persistence, and the gain's ramp.
 
         Vectors are left out, since they belong to the model as it is now, and a few exchanges estimate them again.
         """
@@ -282,6 +270,7 @@ class ExchangePolicy:
             "low_rank_trust": self._low_rank_trust.state(),
             "peak_distance": self.outliers.peak,
             "persistence": self.rule_state.measured.persistence,
+            "ramp": self.rate.ramp.value,
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -295,4 +284,5 @@ class ExchangePolicy:
             self._low_rank_trust.restore(state["low_rank_trust"])
         self.outliers.peak = float(state.get("peak_distance", 0.0))
         self.rule_state.measured.persistence = float(state.get("persistence", 0.0))
+        self.rate.ramp.value = max(0.0, float(state.get("ramp", 0.0)))
         self.controls = self._controls_at(0.0)

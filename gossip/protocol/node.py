@@ -26,7 +26,7 @@ from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACING_INPUTS, Pacing
 from gossip.protocol.exchanging.partners import Partners
-from gossip.protocol.exchanging.rate_scale import SUGGESTION_MEMBERS_MIN, RateScale
+from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.exchanging.slow_link import SlowLinkWatch
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
@@ -84,12 +84,7 @@ class Node:
             settings.incarnation, rng.getrandbits(31), settings.bits, settings.key, thresholds.deadlines
         )
         self.credit = OfferCredit(self.membership, thresholds.credit)  # rate-limits each peer's offers
-        scaling = thresholds.scaling.for_model(settings.has_batch_norm)
-        self.rate_scale = RateScale(self._data_claims, settings.scales_rate, settings.warmup, scaling)
-        # Learning rate scaling is suggested only on the node that started the swarm, whose user can edit the
-        # experiment. Scaling also requires an automatic exchange interval.
-        is_founder = not (settings.seeds or settings.has_own_optimizer)
-        self._may_suggest_scaling = is_founder and settings.is_interval_auto and not settings.scales_rate
+        self.rate_scale = RateScale(self._data_claims, settings)
         self.pacing = Pacing(self.exchanges, settings)
         self.slow_link = SlowLinkWatch(settings.parameters)
         self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_auto else None
@@ -429,10 +424,7 @@ class Node:
         if self.batching is not None:
             effects += self.batching.on_steps(now)
         self.membership.set_status(data_size=size_code(event.data.samples), shares_data=event.data.is_shared)
-        effects += self.rate_scale.on_steps(event.steps, event.distance, self.progress.fraction, now)
-        if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTION_MEMBERS_MIN:
-            self._may_suggest_scaling = False
-            effects.append(ev.Emit("scaling_suggested", {"members": self.rate_scale.members}))
+        effects += self.rate_scale.on_steps(event, now)
         return effects + self._check_link_speed(now) + self.pacing.on_steps(event, now)
 
     def _data_claims(self) -> list[Claim]:
@@ -496,16 +488,12 @@ class Node:
         # An offer from a departed peer was queued before it left, so it does not show that we have a partner.
         if event.failed < event.blocks and self.membership.is_alive(event.peer):
             self.lifecycle.alone.on_averaged(now)
-        if event.share and self.phase == Phase.TRAINING:
-            self.rate_scale.on_answered(event.share)
         return self.exchanges.on_answer_ready(event, self.lifecycle.last_report.steps, now)
 
     def _on_mixed(self, event: ev.Mixed, now: float) -> list[ev.Effect]:
         if share := self.exchanges.offered_fraction(event.exchange_id):
             # The offer may have been shrunk for a slow peer, so scale its block count to our usual offer size.
             self.credit.on_own_offer(event.blocks / share * self.pacing.decision.blocks)
-        if event.distance > 0.0:  # a distance of 0 means that the peer rejected the update
-            self.rate_scale.on_mixed()
         if event.failed < event.blocks:
             self.lifecycle.alone.on_averaged(now)
         peer = self.exchanges.peer_of(event.exchange_id)

@@ -92,7 +92,7 @@ class Reports:
             "limit": Limit.name_of(limit),  # what keeps this node from exchanging more
             "step_s": round(report.step_s, 6),
             "distance": round(report.distance, 5),
-            "rate_scale": round(self.scale.value, 3) if self.scale.is_applied else 1.0,
+            "rate_scale": round(report.gain, 3) if self.scale.is_applied else 1.0,
             "like_data": not report.is_non_iid,  # whether the data look IID
             "heterogeneity": round(report.heterogeneity, 2),
             "step_cpu_s": round(report.step_cpu_s, 6),

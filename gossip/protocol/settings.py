@@ -32,10 +32,6 @@ class RunSettings:
     is_batch_auto: bool = False  # the same for `batch`
     batch: int = 32
     scales_rate: bool = False  # whether the learning rate, given for one node, is scaled up with the swarm's size
-    warmup: float = 0.0  # the fraction of the run in which the learning rate rises to its peak
-    # Whether the model uses batch normalisation. If so, learning rate scaling tolerates a larger distance between the
-    # members' models.
-    has_batch_norm: bool = False
     fragments: int  # number of messages in which a joining node downloads the model
     checkpoint_every_s: float = 60.0
     has_local_holdout: bool = False  # each node tests the model on samples that only it has

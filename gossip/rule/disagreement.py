@@ -3,15 +3,20 @@
 A block that an exchange has averaged is called *mixed*.
 
 Time is divided into windows. A window ends once it has enough steps and as many mixed blocks as the model has. With
-u_k the sum of all updates in window k, W its steps, and x_0 the model at the member's first step:
+u_k the sum of all updates in window k, p_k its part that is orthogonal to the model's change in that window, W its
+steps, and x_0 the model at the member's first step:
 
     period       tau = W * (blocks of the model) / (blocks mixed)
     spread       q   = |u_k| / (sqrt(W) |x - x_0|)
-    persistence  rho = cos(u_k, moving average of u_0 ... u_(k-2))
+    persistence  rho = cos(p_k, moving average of p_0 ... p_(k-2))
 
 With IID data, updates only undo minibatch noise, and rho is near 0. With non-IID data, a member's own steps keep
 leading away from the other members, so every update points back in the same direction. The moving average leaves out
 window k - 1, because momentum and incomplete mixing carry noise from one window into the next.
+
+Members with IID data also get persistent updates while they all move the same way with steps of different lengths. For
+a slower member, these updates point along the model's change, which p_k leaves out. The lengths also differ between
+parameters, above all with Adam, so the cosine is reduced by what a mismatch of STEP_MISMATCH would explain.
 """
 
 from __future__ import annotations
@@ -27,6 +32,10 @@ from gossip.rule.layout import Blocks, Floats, Layout
 
 # Number of parameters that are sampled (at least two per block). The cosine's sampling error is then about 0.01.
 TRACKED_VALUES = 8192
+# The share by which two members' steps along their common direction may differ with IID data. With Adam, each has
+# second moments of its own, and a latecomer's lack the large gradients of the first steps. Higher values hide mildly
+# non-IID data early in a run.
+STEP_MISMATCH, ADAM_STEP_MISMATCH = 0.1, 0.3
 
 
 class Disagreement:
@@ -50,11 +59,12 @@ class Disagreement:
         # values could belong to a few units of a layer.
         self._sampled_columns = slice(0, None, min(BLOCK - 1, layout.exchanged * BLOCK // TRACKED_VALUES) | 1)
         self._trained_mask = layout.trained(slice(None), self._sampled_columns)
-        # The sampled updates u_k and u_(k-1), and the moving average of all earlier updates.
-        self._update_sum, self._previous_update_sum, self._older_updates_mean = np.zeros(
-            (3, *self._trained_mask.shape), np.float32
-        )
+        self._step_mismatch = ADAM_STEP_MISMATCH if layout.is_adam else STEP_MISMATCH
+        self._update_sum = np.zeros(self._trained_mask.shape, np.float32)  # the sampled u_k
+        # Pairs of p and the model's change: those of window k - 1, and the moving average of all earlier windows.
+        self._previous_window, self._older_windows = np.zeros((2, 2, *self._trained_mask.shape), np.float32)
         self._initial_values: Floats | None = None
+        self._window_start_values = self._update_sum  # set at the first step
         self._steps = self._mixed_blocks = 0  # numbers of steps and of mixed blocks in the current window
         self._total_weight = 0.0  # the total weight of the cosines that `persistence` averages
         self._period = math.inf
@@ -77,6 +87,17 @@ class Disagreement:
             return math.inf
         return self._steps if is_first_window else self.period
 
+    @property
+    def current_period(self) -> float:
+        """Like `recent_period`, but during the first window it is extrapolated from the blocks mixed so far."""
+        period = self.recent_period
+        is_extrapolated = period < self._period == math.inf
+        return max(1, self._steps) * self._exchanged_blocks / self._mixed_blocks if is_extrapolated else period
+
+    def sample(self, x: Floats) -> Floats:
+        """Return the tracked values of x, float32[blocks, BLOCK], that are trained, as a new flat array."""
+        return x[:, self._sampled_columns][self._trained_mask]
+
     def on_update(self, blocks: Blocks, update: Floats) -> None:
         """Record that an exchange has added `update`, float32[n, BLOCK], to `blocks`, int32[n]."""
         self._update_sum[blocks] += update[:, self._sampled_columns]
@@ -95,34 +116,47 @@ class Disagreement:
     def on_steps(self, x: Floats, steps: int) -> None:
         """Record `steps` more optimizer steps on x, float32[blocks, BLOCK], and end the window if it is complete."""
         if self._initial_values is None:
-            self._initial_values = x[:, self._sampled_columns].copy()
+            self._initial_values = self._window_start_values = self._trained_values(x)
         self.total_steps += steps
         self._steps += steps
         self._idle_steps += steps
         if self._steps >= self._window_steps and self._mixed_blocks >= self._exchanged_blocks:
-            self._end_window(_norm((x[:, self._sampled_columns] - self._initial_values) * self._trained_mask))
+            self._end_window(self._trained_values(x), self._initial_values)
 
-    def _end_window(self, distance_from_start: float) -> None:
-        norm = _norm(self._update_sum)
-        older_norm = _norm(self._older_updates_mean)
+    def _trained_values(self, x: Floats) -> Floats:
+        return x[:, self._sampled_columns] * self._trained_mask
+
+    def _end_window(self, values: Floats, initial_values: Floats) -> None:
         self._period = self._steps * self._exchanged_blocks / self._mixed_blocks
-        if distance_from_start > 0.0:
-            self.spread = norm / math.sqrt(self._steps) / distance_from_start
-        if 0.0 < norm * older_norm < math.inf:
-            # Each cosine is weighted by the squared norm of its update, because the small updates at a low learning
-            # rate carry little information about the data.
-            self._total_weight = (1 - self._smoothing_factor) * self._total_weight + norm * norm
-            cosine = float(np.multiply(self._update_sum, self._older_updates_mean, dtype=np.float64).sum()) / (
-                norm * older_norm
-            )
-            self.persistence += norm * norm / self._total_weight * (cosine - self.persistence)
-        self._older_updates_mean += np.float32(self._smoothing_factor) * (
-            self._previous_update_sum - self._older_updates_mean
-        )
-        self._previous_update_sum = self._update_sum
+        if (distance_from_start := _norm(values - initial_values)) > 0.0:
+            self.spread = _norm(self._update_sum) / math.sqrt(self._steps) / distance_from_start
+        self._update_persistence(values - self._window_start_values)
+        self._window_start_values = values
         self._update_sum = np.zeros_like(self._update_sum)
         self._steps = self._mixed_blocks = 0
 
+    def _update_persistence(self, change: Floats) -> None:
+        pull = self._update_sum
+        if 0.0 < (squared_change := _dot(change, change)) < math.inf:
+            pull = pull - np.float32(_dot(pull, change) / squared_change) * change
+        older_pull, older_change = self._older_windows
+        norm = _norm(pull)
+        if 0.0 < (norms := norm * _norm(older_pull)) < math.inf:
+            explained = self._step_mismatch**2 * max(0.0, _dot(change, older_change))
+            cosine = _dot(pull, older_pull) / norms
+            cosine -= min(max(0.0, cosine), explained / norms)
+            # Each cosine is weighted by the squared norm of its update, because the small updates at a low learning
+            # rate carry little information about the data. A single cosine is noisy, so the first one does not
+            # replace the initial value.
+            self._total_weight = (1 - self._smoothing_factor) * (self._total_weight or norm * norm) + norm * norm
+            self.persistence += norm * norm / self._total_weight * (cosine - self.persistence)
+        self._older_windows += np.float32(self._smoothing_factor) * (self._previous_window - self._older_windows)
+        self._previous_window = np.stack([pull, np.nan_to_num(change, posinf=0.0, neginf=0.0)])
+
+
+def _dot(a: Floats, b: Floats) -> float:
+    return float(np.multiply(a, b, dtype=np.float64).sum())
+
 
 def _norm(values: Floats) -> float:
-    return math.sqrt(np.square(values, dtype=np.float64).sum())
+    return math.sqrt(_dot(values, values))

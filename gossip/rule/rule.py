@@ -13,7 +13,7 @@ cosine between recent and older updates, which is high if the data are non-IID. 
     outer momentum  mu = min(outer_momentum s, k / (k + 3)), after k periods
                     r = 0.3 max(h, s) of each update is repeated, or 0.3 for Adam
     step            x += the optimizer's step, at ((1 - h) + h a b) c times its learning rate
-                    a = min(1, (1 - progress) / annealing);   b = clip(sqrt(adam_period / tau), 1, adam_rate) for Adam
+                    a = min(1, (1 - progress) / annealing);   b = clip(gain / scale, 1, adam_rate) for Adam
                     c = 1 - max(mu, min(outer_momentum, 0.6) g s), or the square root of this for Adam
     loss            l (logit-adjusted loss) + (1 - l) (plain loss), where l <= 1 - (1 - logit_adjustment) / scale
     offer           a fraction (1 - n) (1 - mu) share_per_spread q + n share_max of the blocks per step is needed,
@@ -70,7 +70,8 @@ class State:
     layout: Layout
     measured: Disagreement  # the measured period, spread and persistence
     _: KW_ONLY
-    scale: float = 1.0  # the factor by which the setting `train.scaling` multiplies the learning rate
+    gain: float = 1.0  # the factor by which the swarm lets this member raise its learning rate (gain.py)
+    scale: float = 1.0  # the factor that `train.scaling` applies: the gain, or 1
     # Moving average of |peer's model - our model| / |our model|, measured from peers' offers. It rises fast and falls
     # slowly.
     distance: float = 0.0
@@ -139,10 +140,10 @@ class Rule:
     second_moments: float = 0.34
 
     # Adam normalises each step by the size of the member's own gradients. With non-IID data these gradients mostly
-    # cancel between members, so the averaged model moves too slowly. Adam's learning rate is therefore raised by up to
-    # this factor (1: not at all). The factor is smaller if the period is long.
+    # cancel between members, so the averaged model moves too slowly. Adam's learning rate is therefore multiplied by
+    # the gain even if the swarm does not scale its rate, but at most by this factor (1: not at all).
     adam_rate: float = 4.0
-    adam_period: float = 160.0  # if the period is at least this many steps, Adam's learning rate is not raised
+    adam_period: float = 160.0  # from a period of this many steps, the gain is 1, for every optimizer
 
     # The largest outer momentum. Members that average rarely lower their learning rate, and outer momentum compensates
     # (0 disables both). They do so from the start if they are beyond a third of the relative distance `distance_full`.
@@ -182,7 +183,7 @@ class Rule:
         periods = state.run_steps / period if 0 < period < math.inf else 0.0
         distance = state.distance * (FIRST_WINDOW_DISTANCE_FACTOR if state.measured.spread is None else 1)
         h = self.heterogeneity(state)
-        distance /= (1 - h) + h * self._adam_rate_factor(state)
+        distance /= (1 - h) + h * self._adam_gain(state.gain, state)
         return _ramp(distance, self.distance_full / 3, self.distance_full) * _ramp(periods, *RUN_LENGTH_RAMP_PERIODS)
 
     def momentum(self, state: State, progress: float) -> float:
@@ -269,11 +270,6 @@ class Rule:
         max_share_weight = max(effective_heterogeneity, separation) if state.layout.is_adam else effective_heterogeneity
         momentum = self.momentum(state, progress)
         iid_share = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
-        rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
-        rate *= self._adam_rate_factor(state)
-        rarity = _ramp(measured.recent_period, *PERIOD_RAMP_STEPS)
-        rate_reduction = max(momentum, min(self.outer_momentum, RATE_REDUCTION_MAX) * separation * rarity)
-        rate_factor = math.sqrt(1 - rate_reduction) if state.layout.is_adam else 1 - rate_reduction
         has_bytes_to_spare = self.allowed_headroom > 1 and state.budget >= 2 * EXCHANGE_BITS * self.share_max
         rank_weight = 1.0 if has_bytes_to_spare else effective_heterogeneity
         wanted_rank = math.ceil(max(state.scale, 1 + rank_weight * (self.rank - 1)))
@@ -283,7 +279,7 @@ class Rule:
             share=min(self.share_max, (1 - max_share_weight) * iid_share + max_share_weight * self.share_max),
             heterogeneity=h,
             rank=int(min(rank, affordable_rank)),
-            rate=((1 - h) + h * rate) * rate_factor,
+            rate=self._non_iid_factor(state, h, progress) * self._rare_averaging_factor(state, momentum, separation),
             renormalisation=h * self.renormalisation,
             # Averaged more often than this, the second moments would keep nothing but their row and column means.
             second_moments=self.second_moments * min(self.affordable_share(state), measured.period / self.window_steps),
@@ -302,15 +298,20 @@ class Rule:
             return 0.0
         return 1 - (1 - self.logit_adjustment) / max(1.0, state.scale)
 
-    def _adam_rate_factor(self, state: State) -> float:
-        """Return b, the factor on Adam's learning rate with non-IID data. It is 1 for other optimizers.
+    def _non_iid_factor(self, state: State, h: float, progress: float) -> float:
+        """Return (1 - h) + h a b, the factor on the learning rate for non-IID data."""
+        annealed = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
+        return (1 - h) + h * annealed * self._adam_gain(state.gain / state.scale, state)
 
-        It is 1 in a member's first steps too. There h is uncertain, and a rate that is too high does lasting harm.
-        """
-        if not state.layout.is_adam:
-            return 1.0
-        factor = min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / state.measured.period)))
-        return 1 + (factor - 1) * _ramp(state.measured.total_steps, self.adam_period / 2, self.adam_period)
+    def _adam_gain(self, gain: float, state: State) -> float:
+        """Return b, the part of a gain that Adam gets for non-IID data. It is 1 for other optimizers."""
+        return min(self.adam_rate, max(1.0, gain)) if state.layout.is_adam else 1.0
+
+    def _rare_averaging_factor(self, state: State, momentum: float, separation: float) -> float:
+        """Return c, the factor that shortens the steps of members that average rarely."""
+        rarity = _ramp(state.measured.recent_period, *PERIOD_RAMP_STEPS)
+        reduction = max(momentum, min(self.outer_momentum, RATE_REDUCTION_MAX) * separation * rarity)
+        return math.sqrt(1 - reduction) if state.layout.is_adam else 1 - reduction
 
     def _repeated_share(self, state: State, heterogeneity: float) -> float:
         """Return r, the fraction of an exchange's update that outer momentum repeats.

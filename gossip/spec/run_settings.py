@@ -26,8 +26,6 @@ def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
         is_batch_auto=train.batch == "auto",
         batch=train.initial_batch,
         scales_rate=train.scaling == "members",
-        warmup=0.0 if experiment.model.torch else train.warmup,  # a user's loop has a schedule of its own
-        has_batch_norm=experiment.has_batch_norm,
         fragments=fragments,
         checkpoint_every_s=experiment.node.checkpoint_every_s,
         has_local_holdout=experiment.recipe.is_own,

@@ -24,6 +24,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
 
 from gossip.kernels.norm import D_MAX, R_MAX
+from gossip.protocol.interface.events import NON_IID_THRESHOLD
 from gossip.torch.optimizers import is_capturing_cuda_graph
 from gossip.torch.pickling import reduce_to_class
 
@@ -34,7 +35,7 @@ class Renormalisation:
     """Turns batch renormalisation on and off for a model's BatchNorm layers."""
 
     def __init__(self, model: nn.Module, announces: bool = True) -> None:
-        """Start switched off. With `announces`, a line goes to standard error when it is first switched on."""
+        """Start switched off. With `announces`, a line goes to standard error once the data count as non-IID."""
         self._model = model
         self._announces = announces
         self._layers: list[Any] | None = None  # None while renormalisation is switched off
@@ -48,6 +49,7 @@ class Renormalisation:
         """
         if strength and self._layers is None:
             self._layers = [module for module in self._model.modules() if _is_supported(module)]
+        if self._announces and strength >= NON_IID_THRESHOLD:  # as for `swarm.is_non_iid`
             self._announce()
         for layer in self._layers or ():
             if layer.weight not in skipped:
@@ -57,7 +59,7 @@ class Renormalisation:
 
     def _announce(self) -> None:
         training = [module for module in self._model.modules() if module.training and _is_batch_norm(module)]
-        if not (training and self._announces):
+        if not training:
             return
         self._announces = False
         unsupported = sum(not (_is_supported(layer) and _updates_running_statistics(layer)) for layer in training)

@@ -80,7 +80,7 @@ def hook_steps(
         controls: Returns the learning rate factor and the strength of renormalisation.
         on_step: Called after each step of the last optimizer.
         renormalise: Whether to use batch renormalisation.
-        announces: Whether to print a line when renormalisation is first switched on.
+        announces: Whether to print a line about renormalisation once the data count as non-IID.
 
     Returns:
         A stack that removes the hooks when it is closed.

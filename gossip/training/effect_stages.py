@@ -160,11 +160,9 @@ class EffectStages:
 
         def encode(mixed: tuple[Outgoing[AnyAnswer], MixStatistics]) -> ev.AnswerReady:
             answer, stats = mixed
-            mixed_blocks = stats.blocks - stats.failed if stats.is_fully_accepted else 0
-            measurements = self._model_share(mixed_blocks), stats.relative_distance, self._model_share(stats.blocks)
             body = self._report_parts_and_get_body(replica.encode_answer(answer))
             counts = (stats.blocks, stats.failed, stats.momentum_mixed)
-            return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, *measurements)
+            return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, self._model_share(stats.blocks))
 
         return [
             _decoding_stage(effect, WorkerThread.CODEC, lambda _: replica.decode_offer(effect.body)),
@@ -188,7 +186,7 @@ class EffectStages:
             self._record_peer_steps(effect)
             stats = self._replica.apply(exchange_id, answer, effect.peer)
             counts = stats.blocks, stats.failed, stats.momentum_mixed
-            return ev.Mixed(exchange_id, *counts, stats.relative_distance, self._model_share(stats.blocks))
+            return ev.Mixed(exchange_id, *counts, self._model_share(stats.blocks))
 
         decode = _decoding_stage(
             effect, WorkerThread.CODEC, lambda _: self._replica.decode_answer(exchange_id, effect.body)

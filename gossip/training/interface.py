@@ -205,6 +205,7 @@ def steps_done(
         sync_s=sync_s,
         data=trainer.data_size,
         distance=policy.rule_state.distance,
+        gain=policy.rule_state.gain,
         share=policy.controls.share,
         headroom=policy.config.rule.allowed_headroom,
         heterogeneity=policy.controls.heterogeneity,

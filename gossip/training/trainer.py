@@ -57,6 +57,7 @@ from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.class_balance import balanced_if_skewed
+from gossip.rule.gain import DAMPED_SGD
 from gossip.spec.sections import TrainSpec
 from gossip.training.anchor import Anchor
 from gossip.training.batches import Batches
@@ -144,6 +145,8 @@ class Trainer:
         )
         self.replica = new_replica(self.store, order_seed, policy)
         self.policy = self.replica.policy
+        if not self.optimizer.has_second_moments:
+            self.policy.rate.tolerance = DAMPED_SGD
         self.transfer = ModelTransfer(self.replica)
         self.means = Means(self.replica, rows_reader(self.x), rows_reader(self.x))
         self._renormalising_model = (

@@ -72,8 +72,8 @@ def test_round_trip_option_accepts_a_unit(text: str) -> None:
 
 
 def test_smaller_model_distance_allows_a_higher_rate_and_ends_sooner() -> None:
-    close_models = msgspec.structs.replace(LENET_COSTS, distance=0.002)
-    close, far = (estimate_speedup(EXPERIMENT, costs, 8, 0.001, math.inf) for costs in (close_models, LENET_COSTS))
+    far_models = msgspec.structs.replace(LENET_COSTS, distance=0.2)
+    close, far = (estimate_speedup(EXPERIMENT, costs, 8, 0.001, math.inf) for costs in (LENET_COSTS, far_models))
     assert close.rate_scale > far.rate_scale and close.seconds < far.seconds and close.bytes_sent < far.bytes_sent
 
 

@@ -5,12 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gossip.mixing.config import DEFAULT_POLICY
-from gossip.mixing.policy import ExchangePolicy
+from gossip.mixing.learning_rate import data_factor
 from gossip.protocol.exchanging.data_weight import CLAIM_FACTOR_MAX, Claim, data_weights, size_code
-from gossip.protocol.interface.events import SetRateScale
 from gossip.protocol.interface.messages import Status
-from gossip.rule import Layout
 
 
 def influences(claims: list[Claim]) -> np.ndarray:
@@ -45,20 +42,10 @@ def test_published_size_is_within_a_tenth(samples: int) -> None:
     assert Claim.of(Status(data_size=size_code(samples))).samples == pytest.approx(samples, rel=0.1)
 
 
-def rate_factor(scale: SetRateScale, *, is_adam: bool, heterogeneity: float) -> float:
-    policy = ExchangePolicy(Layout(4, [], is_adam=is_adam), DEFAULT_POLICY)
-    policy.controls = policy.controls._replace(heterogeneity=heterogeneity, rate=1.0)
-    policy.set_rate_scale(scale)
-    return policy.rate_factor()
-
-
-@pytest.mark.parametrize(("is_adam", "heterogeneity"), [(False, 1.0), (True, 0.0)])
-def test_weight_raises_the_rate_only_as_far_as_averaging_supports(is_adam: bool, heterogeneity: float) -> None:
-    light, heavy = (SetRateScale(1.0, weight, limit=2.0, top_weight=8.0) for weight in (0.25, 8.0))
-    assert [rate_factor(scale, is_adam=is_adam, heterogeneity=heterogeneity) for scale in (light, heavy)] == [0.25, 2.0]
+def test_weight_raises_the_rate_only_as_far_as_averaging_supports() -> None:
+    assert [data_factor(weight, 8.0, spare_gain=2.0, adam_heterogeneity=0.0) for weight in (0.25, 8.0)] == [0.25, 2.0]
 
 
 def test_non_iid_members_with_adam_wait_for_a_heavy_one_and_lift_a_light_one() -> None:
-    light, usual, heavy = (SetRateScale(1.0, weight, limit=2.0, top_weight=8.0) for weight in (0.04, 1.0, 8.0))
-    factors = [rate_factor(scale, is_adam=True, heterogeneity=1.0) for scale in (light, usual, heavy)]
+    factors = [data_factor(weight, 8.0, spare_gain=2.0, adam_heterogeneity=1.0) for weight in (0.04, 1.0, 8.0)]
     assert factors == pytest.approx([0.05, 0.25, 2.0])

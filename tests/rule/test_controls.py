@@ -32,6 +32,7 @@ def simulate_updates(
     """Return the rule's state after mixing every few steps. Updates are noise plus `bias` times a fixed direction."""
     rng = np.random.default_rng(1)
     state = state or RULE.init(Layout(BLOCKS, is_adam=True))
+    state.gain = 5.0
     x, direction = rng.standard_normal((2, BLOCKS, BLOCK), np.float32)
     for step in range(steps):
         x += rng.standard_normal(x.shape, np.float32)
@@ -69,13 +70,6 @@ def test_share_halves_after_four_times_as_many_steps() -> None:
     assert long / short == pytest.approx(0.5, rel=0.1)
 
 
-def test_rate_factor_returns_to_one_without_exchanges() -> None:
-    state = simulate_updates(1.0)
-    RULE.step(state, np.ones((BLOCKS, BLOCK), np.float32), 10)
-    RULE.step(state, np.ones((BLOCKS, BLOCK), np.float32), 200)
-    assert RULE.controls(state, 0.5).rate == 1.0
-
-
 def state_at_distance(distance: float, is_adam: bool = False, period: int = 5) -> State:
     state = simulate_updates(0.0, 40 * period, RULE.init(Layout(BLOCKS, is_adam=is_adam)), every=period)
     state.distance = distance
@@ -105,10 +99,39 @@ def test_distance_that_a_raised_adam_rate_explains_is_no_separation() -> None:
     assert (RULE.separation(state), Rule(adam_rate=1).separation(state)) == (0.0, 1.0)
 
 
-def test_adam_rate_is_raised_only_after_the_first_steps() -> None:
-    """In a warm-up, IID data can look non-IID for a few windows."""
-    rates = [RULE.controls(simulate_updates(1.0, steps), 0.5).rate for steps in (70, 120, 200)]
-    assert rates == pytest.approx([1.0, 2.5, RULE.adam_rate])
+@pytest.mark.parametrize(
+    ("gain", "scale", "rate"), [(0.5, 1.0, 1.0), (2.5, 1.0, 2.5), (9.0, 1.0, 4.0), (9.0, 9.0, 1.0)]
+)
+def test_adam_gets_the_gain_with_non_iid_data_but_not_twice(gain: float, scale: float, rate: float) -> None:
+    state = simulate_updates(1.0)
+    state.gain, state.scale = gain, scale
+    assert RULE.controls(state, 0.5).rate == rate
+
+
+@pytest.mark.parametrize(
+    ("is_adam", "speed", "mismatch", "pull", "heterogeneity"),
+    [
+        (False, 0.25, 0.0, 0.0, 0.0),
+        (True, 1.0, 0.25, 0.0, 0.0),
+        (False, 0.25, 0.0, 0.5, 1.0),
+        (True, 1.0, 0.25, 0.5, 1.0),
+    ],
+    ids=["slow member", "other second moments", "slow and non-IID", "other second moments and non-IID"],
+)
+def test_other_step_lengths_are_not_taken_for_non_iid_data(
+    is_adam: bool, speed: float, mismatch: float, pull: float, heterogeneity: float
+) -> None:
+    """All members move the same way, and exchanges keep making up for this member's longer or shorter steps."""
+    rng = np.random.default_rng(1)
+    state = RULE.init(Layout(BLOCKS, is_adam=is_adam))
+    x, common_step, lengths, own_direction = rng.standard_normal((4, BLOCKS, BLOCK), np.float32)
+    for _ in range(100):
+        own_step = speed * (1 + mismatch * lengths) * common_step + pull * own_direction
+        update = common_step - own_step + rng.standard_normal(x.shape, np.float32)
+        x += common_step
+        RULE.exchange(state, np.arange(BLOCKS, dtype=np.int32), update)
+        RULE.step(state, x, 1)
+    assert RULE.heterogeneity(state) == heterogeneity
 
 
 class OwnShare(Rule):

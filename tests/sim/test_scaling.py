@@ -1,7 +1,7 @@
 """Tests learning-rate scaling (`train.scaling = "members"`) and the time cost of exchanges in simulations.
 
 With this setting, the learning rate is multiplied by a `rate_scale` that grows with the number of nodes, and shrinks if
-their models are far apart.
+exchanges are rare or the weights move fast.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def rate_scales(run: gossip.Run) -> list[float]:
 @pytest.mark.slow
 def test_rate_scaling_lowers_error_at_equal_samples(spec: Path) -> None:
     plain, scaled = simulate(spec, "plain", {}), simulate(spec, "scaled", SCALED)
-    assert set(rate_scales(plain)) == {1.0} and 2 < min(rate_scales(scaled)) <= max(rate_scales(scaled)) < 6
+    assert set(rate_scales(plain)) == {1.0} and 3 < max(rate_scales(scaled)) <= 6
     assert 1 - scaled.result["accuracy_min"] < 0.7 * (1 - plain.result["accuracy_min"])
 
 
@@ -65,13 +65,10 @@ def test_upload_cap_is_respected_and_lowers_rate_scale(spec: Path) -> None:
 
 
 @pytest.mark.slow
-def test_batchnorm_model_keeps_rate_scale_at_larger_model_distance(spec: Path) -> None:
-    layers = ["dense 32", "batchnorm", "relu", "dense classes"]
-    changes = SCALED | {"model.layers": layers, "train.learning_rate": 0.2, "train.samples": 36_000}
-    run = simulate(spec, "normalised", changes, delay_s=0.05)
-    statuses = [event for event in read_events(run.folder / "events.jsonl") if event["event"] == "status"]
-    scales_when_distant = [event["rate_scale"] for event in statuses if event["distance"] > 0.1]
-    assert len(scales_when_distant) > 6 and statistics.median(scales_when_distant) > 2.5
+def test_rate_that_is_high_already_is_hardly_raised(spec: Path) -> None:
+    usual, high = (simulate(spec, str(rate), SCALED | {"train.learning_rate": rate}) for rate in (0.008, 0.2))
+    assert statistics.median(rate_scales(high)) < 0.5 * statistics.median(rate_scales(usual))
+    assert high.result["accuracy_min"] > usual.result["accuracy_min"] - 0.02
 
 
 @pytest.mark.slow

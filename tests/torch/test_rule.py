@@ -21,6 +21,7 @@ from gossip.data.store import Dataset  # noqa: E402
 from gossip.errors import GossipError, SpecError  # noqa: E402
 from gossip.loop.trainer import LoopTrainer  # noqa: E402
 from gossip.mixing.config import PolicyConfig  # noqa: E402
+from gossip.protocol.interface.events import SetRateScale  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
 from gossip.spec.experiment import from_table  # noqa: E402
 from gossip.torch import join  # noqa: E402
@@ -91,6 +92,7 @@ class TrainerPair:
         hook_steps(self.model, self.optimizer, self.loop.step_controls, self.loop.sync.on_step)
         for trainer in self.built_in, self.loop:
             trainer.replica.outer_momentum._levels = np.zeros((trainer.replica.store.blocks, 256), np.int32)
+            trainer.policy.set_rate_scale(SetRateScale(members=2))
             trainer.begin(0)
             trainer.set_progress(0.0, 1 / STEPS)
 

@@ -21,6 +21,7 @@ from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 
 RATE = 1e-4
+TIP = 'start it with scaling="members"'
 
 
 def member(folder: Path, ticket: str = "", **options: Any) -> Any:
@@ -37,7 +38,9 @@ def record_rates(optimizer: Any) -> list[float]:
 
 
 @pytest.mark.parametrize("scaling", ["members", "none"])
-def test_rate_scale_grows_with_second_member_and_follows_founder_setting(tmp_path: Path, scaling: str) -> None:
+def test_rate_scale_grows_with_second_member_and_follows_founder_setting(
+    tmp_path: Path, scaling: str, capfd: Any
+) -> None:
     with (
         member(tmp_path / "a", steps=10**9, scaling=scaling) as first,
         member(tmp_path / "b", first.ticket) as second,
@@ -45,20 +48,20 @@ def test_rate_scale_grows_with_second_member_and_follows_founder_setting(tmp_pat
         rates = record_rates(second.optimizer)
         deadline = time.perf_counter() + 60.0
         has_scale_grown = False
+        printed = ""
         while not has_scale_grown:
             assert time.perf_counter() < deadline, second.rate_scale
-            # The node passes a new factor to the trainer only after the trainer's next report of steps.
-            has_scale_grown = second.rate_scale > 1.5 and (
-                scaling == "none" or second._trainer.policy.rule_state.scale > 1.5
-            )
+            printed += capfd.readouterr().err
+            has_scale_grown = second.rate_scale > 1.5 and (scaling == "members" or TIP in printed)
             for swarm in (first, second):
                 swarm.model(torch.rand(2, 4)).sum().backward()
                 swarm.optimizer.step()
                 swarm.optimizer.zero_grad()
             time.sleep(0.002)
         assert second.optimizer.param_groups[0]["lr"] == RATE
-    assert rates[0] == RATE and max(rates) < 2 * RATE
+    assert rates[0] == RATE and max(rates) <= 2 * RATE
     assert (max(rates) > 1.2 * RATE) == (scaling == "members")
+    assert (printed + capfd.readouterr().err).count(TIP) == (scaling == "none")
 
 
 def test_joiner_is_warned_that_it_cannot_enable_scaling(tmp_path: Path) -> None:

@@ -2,8 +2,8 @@
 
 The estimate samples the learning-rate schedule at several points. For each point, it predicts how often nodes average
 their models in pairwise exchanges (pace.py), and by what factor they scale up their learning rate
-(protocol/exchanging/rate_scale.py). Both predictions use the distance between two models that was measured on this
-machine. An empirical formula, valid for IID data and equally fast machines, converts the factor into a speed-up.
+(rule/gain.py). That factor depends on the distance between two models that was measured on this machine.
+An empirical formula, valid for IID data and equally fast machines, converts the factor into a speed-up.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from typing import Any
 
 from gossip.deploy.planning.measured import Measured
 from gossip.deploy.planning.pace import EVALUATION_SHARE, EXCHANGE_OVERHEAD_S, predict_pace, predict_traffic
-from gossip.protocol.exchanging.config import DEFAULTS, ScalingConfig
-from gossip.protocol.exchanging.rate_scale import ceiling, scale_at
+from gossip.rule import Rule
+from gossip.rule.gain import ADAM, DAMPED_SGD, averaged_members, ceiling, movement_limit
+from gossip.rule.movement import MEMORY_STEPS
 from gossip.spec import Experiment
 from gossip.spec.units import duration
 from gossip.training.trainer import learning_rate_at
@@ -30,6 +31,9 @@ EFFICIENCY_MAX = 0.9
 # If a round trip lasts this many steps, exchanges average stale models, and only half of the increase in the learning
 # rate counts towards the gain.
 STALE_ROUND_TRIP_STEPS = 2.0
+# Converts the distance that a step puts between two new models into the movement per step (rule/movement.py) in the
+# middle of a run. It was fitted to the same runs.
+MOVEMENT_PER_DISTANCE = 0.03
 FINAL_AVERAGING_S = 1.0  # duration of the model averaging after the last step
 SCHEDULE_POINTS = 10  # number of points at which the learning-rate schedule is sampled
 MARGINAL_GAIN_MIN = 0.1  # another machine is worthwhile if it adds this much to the speed-up
@@ -69,8 +73,9 @@ def estimate_speedup(
     single_node_s = single_node_steps * costs.step_s / (1 - EVALUATION_SHARE)
     if nodes == 1:
         return Speedup(1, 1.0, single_node_s, train.samples, 0, 1.0)
-    rates = [learning_rate_at((point + 0.5) / SCHEDULE_POINTS, 1.0, train.warmup) for point in range(SCHEDULE_POINTS)]
-    points = [_at_schedule_point(experiment, costs, nodes, round_trip_s, upload_cap, rate) for rate in rates]
+    progresses = [(point + 0.5) / SCHEDULE_POINTS for point in range(SCHEDULE_POINTS)]
+    rates = [learning_rate_at(progress, 1.0, train.warmup) for progress in progresses]
+    points = [_at_schedule_point(experiment, costs, nodes, round_trip_s, upload_cap, point) for point in progresses]
     scales, step_durations_s, step_bytes, averaged_fractions = zip(*points, strict=True)
     scale = statistics.fmean(scales, rates)  # weighted by the learning rate
     effective_scale = 1 + (scale - 1) / (1 + (round_trip_s / costs.step_s / STALE_ROUND_TRIP_STEPS) ** 2)
@@ -89,38 +94,32 @@ def _at_schedule_point(
     nodes: int,
     round_trip_s: float,
     upload_cap: float,
-    rate: float,
+    progress: float,
 ) -> tuple[float, float, float, float]:
-    """Return the learning-rate factor, and one step's seconds, bytes and averaged fraction of the model.
-
-    `rate` is the learning rate at this point of the schedule, as a fraction of the peak rate.
-    """
+    """Return the learning-rate factor, and one step's seconds, bytes and averaged fraction of the model."""
     pace = predict_pace(experiment, costs, round_trip_s, upload_cap)
     traffic = predict_traffic(costs, pace, nodes, upload_cap, round_trip_s)
     # A parameter can be in only one unanswered exchange at a time. A node therefore offers at most one whole model in
     # the time between an offer and its answer.
     exchanges_per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)
     exchanges = exchanges_per_s * traffic["step_s"]  # exchanges that a node starts per step; it answers as many
-    # The distance between two nodes' models if the learning rate were not scaled up.
-    unscaled_distance = rate * costs.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
-    config = DEFAULTS.scaling.for_model(experiment.has_batch_norm)
-    scale = _solve_rate_scale(unscaled_distance, nodes, config) if experiment.train.scaling == "members" else 1.0
+    period = 1 / (2 * exchanges * pace.blocks) if exchanges else math.inf
+    scale = _predict_scale(experiment, costs, nodes, period + round_trip_s // costs.step_s, progress)
     step_s = costs.step_s + exchanges * (costs.exchange_s + EXCHANGE_OVERHEAD_S)
     sent = exchanges * traffic["exchange_bytes"] + (traffic["membership"] + traffic["heartbeat"]) * step_s
     return scale, step_s, sent, 2 * exchanges * pace.blocks
 
 
-def _solve_rate_scale(distance: float, nodes: int, config: ScalingConfig) -> float:
-    """Find by bisection the learning-rate factor that is consistent with the model distance it causes.
-
-    `distance` is the distance at a factor of 1.
-    """
-    low = 1.0
-    high = ceiling(nodes)
-    while high - low > 0.001:
-        middle = (low + high) / 2
-        low, high = (middle, high) if scale_at(middle * distance, nodes, config) > middle else (low, middle)
-    return low
+def _predict_scale(experiment: Experiment, costs: Measured, nodes: int, period: float, progress: float) -> float:
+    """Return the factor on the learning rate at this `progress`, if averaging the model takes `period` steps."""
+    train = experiment.train
+    if train.scaling != "members":
+        return 1.0
+    tolerance = ADAM if train.optimizer == "adamw" else DAMPED_SGD
+    rate = learning_rate_at(progress, 1.0, train.warmup)
+    movement = MOVEMENT_PER_DISTANCE * (MEMORY_STEPS + period) * rate * costs.distance
+    limit = movement_limit(movement, progress, train.samples / train.initial_batch / nodes, tolerance)
+    return max(1.0, min(ceiling(averaged_members(nodes, period, Rule.adam_period), tolerance), limit))
 
 
 def speedups(

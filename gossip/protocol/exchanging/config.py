@@ -5,7 +5,7 @@ The settings are local to each node, and are not part of the wire format. `analy
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,41 +48,6 @@ class PaceConfig:
     reassess_s: float = 1.0
     # Number of time and size measurements that are averaged. A lower value adapts faster, but is noisier.
     memory: int = 6
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScalingConfig:
-    """Settings for `train.scaling = "members"`, which raises the learning rate with the number of members.
-
-    Used by rate_scale.py. The *factor* is the multiplier of the learning rate.
-    """
-
-    # The swarm size at which an additional member raises the factor a quarter as much as the first member did. A higher
-    # value suits tasks with noisy gradients, but exceeds the largest stable learning rate on other tasks.
-    critical_members: float = 12.0
-    # The factor falls as the members' models drift apart. At the relative distance `distance_half`, half of the
-    # increase is removed, and `distance_power` sets how steep the fall is. A higher `distance_half` keeps the learning
-    # rate high even when the models diverge.
-    distance_half: float = 0.11
-    distance_power: float = 5.0
-    # Replaces `distance_half` for networks with batch normalisation. In such networks a high learning rate increases
-    # the weight norm, which in turn lowers the effective learning rate (Arora et al. 2019, arXiv 1812.03981). A lower
-    # factor would therefore hardly bring the models closer, and would only slow training.
-    distance_half_normalised: float = 0.25
-    # Time constant of the factor's adaptation. Its unit is the time in which the whole model is exchanged once. The
-    # distance takes about one unit to respond to a new factor, so a lower value makes the factor oscillate. A higher
-    # value delays the adaptation.
-    memory_models: float = 2.0
-    # Number of offers over which the interval between offers is averaged. A node without an exchange for this many
-    # intervals counts as isolated.
-    memory_offers: int = 12
-    # Time constant, in steps, with which the factor decays when the node is isolated or members leave. It matches the
-    # time constant of momentum.
-    fall_steps: float = 10.0
-
-    def for_model(self, has_batch_norm: bool) -> ScalingConfig:
-        """Return this configuration, adjusted for whether the model has batch normalisation."""
-        return replace(self, distance_half=self.distance_half_normalised) if has_batch_norm else self
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,7 +146,6 @@ class ExchangeConfig:
     """All settings that control exchanges."""
 
     pace: PaceConfig = field(default_factory=PaceConfig)
-    scaling: ScalingConfig = field(default_factory=ScalingConfig)
     deadlines: DeadlineConfig = field(default_factory=DeadlineConfig)
     congestion: CongestionConfig = field(default_factory=CongestionConfig)
     credit: CreditConfig = field(default_factory=CreditConfig)

@@ -107,6 +107,7 @@ class StepsDone:
     lost_s: float = 0.0  # total time that exchanges have taken from training, without syncs
     sync_s: float = 0.0  # the recent duration of one sync of a user's model with its copy
     data: DataSize = UNKNOWN_SIZE
+    gain: float = 1.0  # the factor by which the swarm lets this member raise its learning rate (rule/gain.py)
 
     @property
     def is_non_iid(self) -> bool:
@@ -131,8 +132,6 @@ class AnswerReady:
     blocks: int  # number of blocks in the offer
     failed: int  # offered blocks that could not be averaged
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
-    share: float = 0.0  # fraction of the model that was averaged; 0 if the update was not applied in full
-    distance: float = 0.0  # |peer - own| / |own| before the exchange, over the averaged blocks
     offered: float = 1.0  # `blocks` as a share of the model
 
 
@@ -144,7 +143,6 @@ class Mixed:
     blocks: int  # number of blocks in the offer
     failed: int  # offered blocks that could not be averaged
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
-    distance: float = 0.0  # |peer - own| / |own| before the exchange, over the averaged blocks
     offered: float = 1.0  # `blocks` as a share of the model
 
 
@@ -324,11 +322,11 @@ class SetLearningRate:
 
 @dataclass(frozen=True, slots=True)
 class SetRateScale:
-    """Set the factors on the learning rate that depend on the other members (exchanging/rate_scale.py)."""
+    """Tell the trainer about the other members, for its factor on the learning rate (exchanging/rate_scale.py)."""
 
-    factor: float = 1.0  # for the size of the swarm; 1 or more
+    members: int = 1  # those that are training, this one included
+    is_applied: bool = False  # whether the swarm scales its learning rate with their number
     weight: float = 1.0  # for this member's share of the data
-    limit: float = 1.0  # the largest factor that the averaging supports; `weight` never raises the rate beyond it
     top_weight: float = 1.0  # the largest weight of any member
 
 

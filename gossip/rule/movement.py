@@ -1,0 +1,69 @@
+"""Measures how fast training changes a member's weights, relative to their size.
+
+The *movement* is the distance that the weights have covered in the last steps, divided by gossip's factor on the
+learning rate. What later steps or exchanges undo counts little: noise, and the pull of non-IID data. So the movement is
+high if all members' steps agree, as with a large batch or early in a run, and if exchanges are rare. It needs nothing
+but the weights, so it is the same for every optimizer and library:
+
+    v        = moving average of x's change in a step, over MEMORY_STEPS + period steps
+    movement = (MEMORY_STEPS + period) rms(v) / (95th percentile of |x|)
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from gossip.rule.layout import Floats
+
+MEMORY_STEPS = 7  # with frequent exchanges, about as long as the memory of momentum
+# The quantile of the weights' magnitudes that counts as their size. Unlike the norm, it is neither dominated by the few
+# scales of normalisation layers, nor lowered much by tensors that begin at zero, such as half of LoRA's.
+SIZE_QUANTILE = 0.95
+# A measurement takes 0.1 ms. So only the first steps are measured singly, and later ones in groups of up to this many.
+INTERVAL_STEPS_MAX = 8
+
+
+class Movement:
+    """Tracks one member's movement, on a sample of its trained values.
+
+    Attributes:
+        value: The movement; 0 until it is measured, and while the weights are 0.
+    """
+
+    def __init__(self) -> None:
+        self.value = 0.0
+        self._previous: Floats | None = None  # the values at the last measurement
+        self._velocity: Floats = np.zeros((), np.float32)
+        self._measured_steps = 0
+        self._steps = 0  # since the last measurement
+        self._factor_sum = 0.0  # of the factors on the rate in these steps
+
+    def count(self, steps: int, factor: float) -> bool:
+        """Count steps whose learning rate was multiplied by `factor`, and return whether `measure` is due."""
+        self._steps += steps
+        self._factor_sum += steps * factor
+        return self._steps >= min(INTERVAL_STEPS_MAX, self._measured_steps / INTERVAL_STEPS_MAX)
+
+    def measure(self, values: Floats, period: float) -> None:
+        """Update `value`.
+
+        Args:
+            values: The sampled values, float32[n].
+            period: The steps in which the whole model is averaged once; finite.
+        """
+        if self._previous is not None and self._factor_sum > 0 and values.size:
+            memory = MEMORY_STEPS + period
+            step = (values - self._previous) / np.float32(self._factor_sum)
+            velocity = self._velocity + np.float32(1 - (1 - 1 / memory) ** self._steps) * (step - self._velocity)
+            rank = int(SIZE_QUANTILE * values.size)
+            size = float(np.partition(np.abs(values), rank)[rank])
+            speed = math.sqrt(np.square(velocity, dtype=np.float64).mean())
+            if math.isfinite(speed):
+                self._velocity = velocity
+                self.value = memory * speed / size if size else 0.0
+        self._previous = values
+        self._measured_steps += self._steps
+        self._steps = 0
+        self._factor_sum = 0.0
