@@ -33,9 +33,9 @@ from gossip.errors import GossipError
 from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, process_pool, run_script
 from harness.plots import save_figure
 from harness.quick import command as quick
-from harness.tables import bandwidth_plot, caps_plot, curve_plot, documents, race_plot, range_plot, rows
+from harness.tables import bandwidth_plot, caps_plot, curve_plot, documents, race_plot, range_plot, recipes_plot, rows
 from harness.tables.benchmark import TEXTS_PYTHON, Benchmark, Case, matches
-from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES, HEALTHY, LANGUAGE_MODEL, RACE, RESNET
+from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES, HEALTHY, LANGUAGE_MODEL, RACE, RECIPES, RESNET, SCALING
 
 sys.path.append(str(Path(__file__).parent / "bench"))
 
@@ -43,6 +43,8 @@ PLOTS = (
     (RACE, "race.png", race_plot.figure),
     (RACE, "upload-caps.png", caps_plot.figure),
     (BYTES, "frontier.png", documents.plot),
+    (RECIPES, "recipes.png", recipes_plot.by_machines),
+    (SCALING, "scaling.png", recipes_plot.by_case),
     (BANDWIDTH, "bandwidth.png", bandwidth_plot.figure),
     (
         RESNET,

@@ -47,6 +47,15 @@ def gan(seed: int, rule: Rule) -> Figures:
     return gan.figures(seed, rule)
 
 
+def recipe(seed: int, rule: Rule, name: str) -> Figures:
+    """Four members with a scaled rate divide the steps of a recipe for one machine."""
+    from harness.tasks.recipes import runner
+
+    figures = runner.figures(rule, recipe=name, method="gossip", members=4, seed=seed)
+    seconds = figures.pop("time") * runner.RECIPES[name].steps * runner.RECIPES[name].step_s
+    return figures | {"seconds": seconds}
+
+
 def mnist(seed: int, rule: Rule, split: str) -> Figures:
     import bytes_to_accuracy
 
@@ -80,6 +89,10 @@ TASKS = {
     "resnet-non-iid": Task(partial(small_resnet, split=NON_IID), THREE_SEEDS),
     "transformer-slow-link": Task(partial(transformer, split="non-iid", bits=0.025), THREE_SEEDS),
     "transformer-fast-link": Task(partial(transformer, split="iid", bits=math.inf), THREE_SEEDS),
+    "recipe-lora": Task(partial(recipe, name="lora"), THREE_SEEDS),
+    "recipe-gpt": Task(partial(recipe, name="small-gpt"), THREE_SEEDS),
+    "recipe-convnet": Task(partial(recipe, name="convnet"), THREE_SEEDS),
+    "recipe-large-batch": Task(partial(recipe, name="large-batch"), THREE_SEEDS),
     "gan": Task(gan, FIVE_SEEDS),
     "attack": Task(attack, FIVE_SEEDS),
     "faulty-member": Task(faulty_member, FIVE_SEEDS),

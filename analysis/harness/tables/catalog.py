@@ -239,6 +239,50 @@ SPEEDUP = Benchmark(
         "times sooner, computed": Column({}, speedup),
     },
 )
+RECIPES = Benchmark(
+    name="recipes",
+    module="harness.tasks.recipes.runner",
+    seeds=(41,),
+    heading="recipe, machines",
+    lines={
+        f"`{recipe}`, {members}": {"recipe": recipe, "members": members} | ({"method": "alone"} if members == 1 else {})
+        for recipe in ("gpt", "tuned-gpt", "lora", "convnet", "large-batch")
+        for members in (1, 2, 4, 8)
+    },
+    columns={
+        "the recipe": Column({"method": "alone", "members": 1}, quality, "#.4g"),
+        "DDP": Column({"method": "all-reduce"}, quality, "#.4g"),
+        "gossip": Column({"method": "gossip"}, quality, "#.4g"),
+        "its share of the time": Column({"method": "gossip"}, "time", ".2f", False),
+        "its MB": Column({"method": "gossip"}, "MB", ".0f", False),
+    },
+)
+HARD_CASES: dict[str, Case] = {
+    "as it is": {},
+    "3 times the rate": {"rate_factor": 3},
+    "8 times the rate": {"rate_factor": 8},
+    "0.025 bits": {"condition": "slow-link"},
+    "a latecomer": {"condition": "latecomer"},
+    "a slow member": {"condition": "slow-member"},
+    "non-IID": {"condition": "non-iid"},
+}
+SCALING = Benchmark(
+    name="scaling",
+    module="harness.tasks.recipes.runner",
+    seeds=(41,),
+    heading="recipe, case",
+    lines={
+        f"`{recipe}`, {label}": {"recipe": recipe, "members": 4} | case
+        for recipe in ("small-gpt", "convnet", "large-batch", "lora")
+        for label, case in HARD_CASES.items()
+        if recipe in ("small-gpt", "convnet") or label in ("as it is", "8 times the rate")
+    }
+    | {"the GAN, two members": {"recipe": "gan"}},
+    columns={
+        '`"none"`': Column({"method": "gossip-unscaled"}, quality, "#.4g"),
+        '`"members"`': Column({"method": "gossip"}, quality, "#.4g"),
+    },
+)
 RESNET = Benchmark(
     name="resnet",
     module="harness.tasks.resnet",

@@ -26,7 +26,7 @@ REVISIONS = {
     "diloco4": 1,
     "local-sgd4": 1,
     "none": 1,
-    # The tables of bandwidth, non-IID data, large models and the language model
+    # The tables of recipes, bandwidth, non-IID data, large models and the language model
     "all-reduce": 1,
     "alone": 1,
     "diloco": 1,

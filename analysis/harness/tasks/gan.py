@@ -82,7 +82,7 @@ def _descend(optimizer: torch.optim.Optimizer, loss: Tensor, rate: float) -> Non
     optimizer.step()
 
 
-def figures(seed: int, rule: Rule | None = None) -> dict[str, float]:
+def figures(seed: int, rule: Rule | None = None, scaling: str = "none") -> dict[str, float]:
     """Simulate one run, and return `Gan.quality` of the final model, a member's megabytes and the virtual seconds."""
     torch.set_num_threads(1)
     gans: dict[int, Gan] = {}
@@ -101,6 +101,7 @@ def figures(seed: int, rule: Rule | None = None) -> dict[str, float]:
             delay_s=0.01,
             seed=seed,
             rule=rule,
+            scaling=scaling,
             folder=folder,
         )
     return gans[0].quality() | {"MB": mean_bytes_sent(run.result) / 1e6, "seconds": run.result["virtual_s"]}

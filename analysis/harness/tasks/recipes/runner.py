@@ -1,0 +1,187 @@
+"""Trains a recipe on one machine, with DDP or in a simulated swarm. All make the recipe's steps in total.
+
+Nothing is tuned: each method gets the recipe's learning rate, and changes it only by its own standard rule.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import cache, partial
+from typing import NamedTuple
+
+import torch
+from torch import nn
+
+from gossip.loop.arguments import loop_experiment
+from gossip.mixing.config import PolicyConfig
+from gossip.rule import Rule
+from gossip.sim.conditions import MBIT, Conditions
+from gossip.sim.tuning import Tuning
+from gossip.sim.user_loops import Score, UserLoop, UserLoops
+from gossip.torch.parameters import user_model
+from gossip.torch.swarm import hook_steps
+from harness.simulation import mean_bytes_sent, simulate
+from harness.tasks import gan
+from harness.tasks.recipes.problems import Characters, Pictures, PretrainedLora, Problem
+
+FAST_LINK = Conditions(upload_bytes_per_s=1000 * MBIT, download_bytes_per_s=1000 * MBIT, delay_s=0.001)
+SLOW_LINK_BITS = 0.025  # per parameter and step
+CONTROL_BYTES_PER_S = 1500  # what a member sends besides its exchanges
+SLOWNESS = 4  # of the slow member
+CONDITIONS = ("", "slow-link", "latecomer", "slow-member", "non-iid")
+
+
+class Recipe(NamedTuple):
+    """Settings for one machine. The rate rises linearly, and then falls along a cosine."""
+
+    problem: Callable[[str], Problem]  # takes the name of the data
+    data: tuple[str, str]  # the usual data, and others for confirmation
+    optimizer: str  # "adamw" clips gradients at 1; "sgd" has a momentum of 0.9
+    steps: int
+    batch: int
+    rate: float
+    step_s: float
+    warmup: float = 0.05  # share of the steps
+    final_rate: float = 0.0  # as a share of the peak
+
+
+TEXTS, PICTURES = ("shakespeare", "python"), ("cifar10-jpg", "mnist")
+_small_gpt = partial(Characters, context=32, width=64, layers=2)
+# The sizes and settings with which nanoGPT's README trains on a CPU.
+NANOGPT = Recipe(partial(Characters, context=64, width=128, layers=4), TEXTS, "adamw", 2000, 12, 1e-3, 0.1, 0.05, 0.1)
+RECIPES = {
+    "gpt": NANOGPT,
+    "tuned-gpt": NANOGPT._replace(rate=3e-3),
+    "lora": Recipe(PretrainedLora, TEXTS, "adamw", 240, 1, 3e-4, 0.3),
+    "convnet": Recipe(Pictures, PICTURES, "sgd", 2000, 32, 0.05, 0.05),
+    "large-batch": Recipe(Pictures, PICTURES, "sgd", 320, 256, 0.2, 0.4),
+    "small-gpt": NANOGPT._replace(problem=_small_gpt, batch=8, rate=2e-3),  # a stand-in for "gpt" that takes seconds
+}
+
+
+class Run(NamedTuple):
+    """One training run.
+
+    Attributes:
+        method: "alone" is one machine that makes its share of the steps. "all-reduce" is DDP with the square-root rule
+            for Adam and the linear rule for SGD. "gossip" scales its rate, and "gossip-unscaled" does not.
+        rate_factor: Multiplies the recipe's rate.
+        condition: One of CONDITIONS, for gossip. The latecomer joins when a third of the run is over.
+        other_data: Whether to train on the recipe's second data set.
+        length: Multiplies the recipe's steps.
+    """
+
+    recipe: str
+    method: str
+    members: int = 1
+    seed: int = 1
+    rate_factor: float = 1.0
+    condition: str = ""
+    other_data: bool = False
+    length: int = 1
+
+    @property
+    def steps(self) -> int:
+        return self.length * RECIPES[self.recipe].steps
+
+    @property
+    def scaling(self) -> str:
+        return "members" if self.method == "gossip" else "none"
+
+
+@cache
+def _problem(make: Callable[[str], Problem], data: str) -> Problem:
+    return make(data)
+
+
+class Learner:
+    """One machine's model and optimizer, with `batches` batches in each step."""
+
+    def __init__(self, run: Run, number: int = 0, batches: int = 1) -> None:
+        torch.set_num_threads(1)
+        self._recipe = recipe = RECIPES[run.recipe]
+        self._problem = _problem(recipe.problem, recipe.data[run.other_data])
+        torch.manual_seed(run.seed)
+        self.model = self._problem.new_model()
+        self._trained = [tensor for tensor in self.model.parameters() if tensor.requires_grad]
+        if recipe.optimizer == "sgd":
+            self.optimizer: torch.optim.Optimizer = torch.optim.SGD(self._trained, momentum=0.9, weight_decay=5e-4)
+        else:
+            matrices, vectors = ([t for t in self._trained if (t.ndim > 1) == is_matrix] for is_matrix in (True, False))
+            groups = [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}]
+            self.optimizer = torch.optim.AdamW([g for g in groups if g["params"]], betas=(0.9, 0.99), fused=True)
+        self._rate = recipe.rate * run.rate_factor * (batches if recipe.optimizer == "sgd" else math.sqrt(batches))
+        # In DDP, each rank normalises its own batch. Without batch normalisation, one large batch is the same.
+        has_batch_norm = any(isinstance(layer, nn.BatchNorm2d) for layer in self.model.modules())
+        self._batches = [recipe.batch] * batches if has_batch_norm else [batches * recipe.batch]
+        self._part = (number, run.members) if run.condition == "non-iid" else (0, 1)
+        self._rng = torch.Generator().manual_seed(100 * run.seed + number)
+        self._calls = 0
+        self._calls_per_step = SLOWNESS if run.condition == "slow-member" and number == run.members - 1 else 1
+        self._warmup = batches * recipe.warmup  # DDP keeps the recipe's number of warm-up steps
+
+    def step(self, progress: float) -> None:
+        """Train on one batch, at the run's `progress`, 0 to 1. A slow member skips most calls."""
+        self._calls += 1
+        if self._calls % self._calls_per_step:
+            return
+        final = self._recipe.final_rate
+        cosine = math.cos(math.pi * max(0.0, progress - self._warmup) / (1 - self._warmup))
+        share = min(0.01 + progress / self._warmup, final + (1 - final) * (1 + cosine) / 2)
+        for group in self.optimizer.param_groups:
+            group["lr"] = share * self._rate
+        self.optimizer.zero_grad()
+        for batch in self._batches:
+            (self._problem.loss(self.model, batch, self._rng, self._part) / len(self._batches)).backward()
+        if self._recipe.optimizer == "adamw":
+            nn.utils.clip_grad_norm_(self._trained, 1.0)
+        self.optimizer.step()
+
+    def quality(self) -> dict[str, float]:
+        return self._problem.quality(self.model)
+
+
+def train_one_process(run: Run) -> dict[str, float]:
+    """Train alone, or as DDP would."""
+    learner = Learner(run, batches=run.members if run.method == "all-reduce" else 1)
+    steps = run.steps // run.members
+    for step in range(steps):
+        learner.step(step / steps)
+    return learner.quality()
+
+
+def simulate_swarm(run: Run, rule: Rule) -> dict[str, float]:
+    """Return the final model's quality, a member's megabytes, and the run's time as a share of one machine's."""
+    learners: dict[int, Learner] = {}
+
+    def make_loop(number: int) -> UserLoop:
+        learner = learners[number] = Learner(run, number)
+        hook = partial(hook_steps, learner.model, learner.optimizer, announces=False)
+        return UserLoop(user_model(learner.model, learner.optimizer), hook, learner.step, lambda: Score(loss=1.0))
+
+    step_s = RECIPES[run.recipe].step_s
+    tuning = Tuning(policy=PolicyConfig(rule=rule))
+    loops = UserLoops(make_loop, tuning.policy)
+    slow_link = Conditions(upload_bytes_per_s=SLOW_LINK_BITS / 8 * loops.parameters / step_s + CONTROL_BYTES_PER_S)
+    result = simulate(
+        loop_experiment(loops.model, run.steps, "recipe", run.scaling),
+        loops,
+        nodes=run.members,
+        seed=run.seed,
+        conditions=slow_link if run.condition == "slow-link" else FAST_LINK,
+        step_s=step_s,
+        tuning=tuning,
+        together=True,
+        last_joins_at_s=run.steps * step_s / (run.members - 1) / 3 if run.condition == "latecomer" else None,
+    )
+    costs = {"MB": mean_bytes_sent(result) / 1e6, "time": result["virtual_s"] / (run.steps * step_s)}
+    return learners[0].quality() | costs
+
+
+def figures(rule: Rule | None = None, **fields: object) -> dict[str, float]:
+    """Measure one run. `fields` are passed to `Run`. The recipe may also be "gan", which has its own members."""
+    run = Run(**fields)
+    if run.recipe == "gan":
+        return gan.figures(run.seed, rule, run.scaling)
+    return simulate_swarm(run, rule or Rule()) if run.method.startswith("gossip") else train_one_process(run)
