@@ -29,6 +29,6 @@ schedule = keras.optimizers.schedules.CosineDecay(1e-2, args.steps)  # counts th
 model.compile(keras.optimizers.Adam(schedule), "sparse_categorical_crossentropy", metrics=["accuracy"])
 
 # All machines have the same data here. With data of your own, leave out has_own_data.
-member = gossip.keras.callback(args.join, steps=args.steps, has_own_data=False, listen=args.listen)
+member = gossip.keras.callback(args.join, steps=args.steps, scaling="members", has_own_data=False, listen=args.listen)
 model.fit(data.train_images, data.train_labels, epochs=1_000, verbose=2, callbacks=[member])  # until the run is over
 print(f"accuracy {model.evaluate(data.test_images, data.test_labels, verbose=0)[1]:.1%}")

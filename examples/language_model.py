@@ -29,7 +29,7 @@ parser.add_argument("--join", metavar="TICKET", default="")
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M", help="from the Hugging Face Hub, or a folder")
 parser.add_argument("--full", action="store_true", help="train all weights, and not LoRA matrices")
 parser.add_argument("--steps", type=int, default=200, help="total steps of all machines")
-parser.add_argument("--rate", type=float, help="learning rate: 5e-4, or 5e-5 with --full")
+parser.add_argument("--rate", type=float, help="learning rate for one machine: 5e-4, or 5e-5 with --full")
 parser.add_argument("--batch", type=int, default=4, help=f"samples of {TOKENS} tokens in a step")
 parser.add_argument("--save", metavar="FOLDER", type=Path, help="by default, `model` in this run's folder")
 parser.add_argument("--open-port", action="store_true", help="ask your router to forward a port for peers")
@@ -78,7 +78,12 @@ if not args.full:
     torch.manual_seed(0)  # if all machines start from the same weights, a joining machine downloads only the changes
     model = get_peft_model(model, LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"))
 gossip_callback = trainer_callback(
-    args.join, has_own_data=True, name="language-model", open_port=args.open_port, meet=args.meet or ()
+    args.join,
+    has_own_data=True,
+    scaling="members",
+    name="language-model",
+    open_port=args.open_port,
+    meet=args.meet or (),
 )
 training_args = TrainingArguments(
     "runs/language-model-trainer",
