@@ -138,7 +138,8 @@ def train_with_keras(member: Member) -> dict[str, float]:
     model.compile(keras.optimizers.Adam(schedule), "sparse_categorical_crossentropy", metrics=["accuracy"])
     callback = gossip.keras.callback(member.ticket(), steps=recipe.steps, has_own_data=False, **member.options)
     pace = keras.callbacks.LambdaCallback(
-        on_train_begin=lambda _: member.wait_for_all(callback.swarm), on_train_batch_end=lambda *_: member.finish_step()
+        on_train_begin=lambda logs: member.wait_for_all(callback.swarm),
+        on_train_batch_end=lambda batch, logs: member.finish_step(),
     )
     model.fit(data.train_images, data.train_labels, recipe.batch, epochs=10, verbose=0, callbacks=[callback, pace])
     return {"accuracy": 100 * model.evaluate(data.test_images, data.test_labels, 250, verbose=0)[1]}

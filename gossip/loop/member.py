@@ -353,10 +353,11 @@ class LoopMember:
     def rate_scale(self) -> float:
         """The factor by which the learning rate can be raised, compared with training on one machine.
 
-        It is 1 for a single member, and higher if several members average their models often enough. In a member's
-        first steps it is below 1, to lengthen a warm-up.
+        It is 1 for a single member, and higher if several members average their models often enough. Early in a run
+        it is below 1, to lengthen a warm-up. It leaves out the part that `step_share` applies for non-IID data.
         """
-        return self._trainer.policy.rule_state.gain
+        policy = self._trainer.policy
+        return policy.rule_state.gain / max(1.0, policy.controls.rate)
 
     @property
     def scales_rate(self) -> bool:

@@ -26,8 +26,8 @@ class Notices(Silent):
             self._notify(accepted_again_line(event))
         elif event["event"] == "scaling_suggested":
             self._notify(
-                f"{event['members']} members at one machine's learning rate learn hardly faster than one does. Unless "
-                'you have raised the rate for this swarm, start it with scaling="members"'
+                f"{event['members']} members at one machine's learning rate often learn hardly faster than one does. "
+                'Unless you have raised the rate for this swarm, start it with scaling="members"'
             )
         elif event["event"] == "mean_leaves_out":
             self._notify(

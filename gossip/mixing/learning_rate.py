@@ -14,6 +14,8 @@ from gossip.rule.gain import ADAM, SGD, Ramp, averaged_members, ceiling, floor, 
 from gossip.rule.layout import Floats
 from gossip.rule.movement import Movement
 
+GAP_WEIGHT = 0.2  # of a new measurement in the moving average of the gap to peers
+
 
 def data_factor(weight: float, top_weight: float, spare_gain: float, adam_heterogeneity: float) -> float:
     """Return the factor for the weight of a member's data.
@@ -48,12 +50,19 @@ class RateFactor:
         self._longest_period = rule.adam_period
         self._state = state
         self._steps = 0
-        self.on_new_model()
+        self._gap = 0.0  # relative to the weights' size
+        self._movement = Movement()
+        self._progress: float | None = None  # at the last step
 
     def on_new_model(self) -> None:
-        """Forget the movement, because x may have changed without steps, and the run may have gone on."""
-        self._movement = Movement()
-        self._progress: float | None = None
+        """Allow for x having changed without steps, and the run having gone on."""
+        self._movement.forget_values()
+        self._progress = None
+
+    def on_gap(self, gap: float) -> None:
+        """Record the rms difference between a peer's values and ours."""
+        if size := self._movement.size:
+            self._gap += GAP_WEIGHT * (min(1.0, gap / size) - self._gap)
 
     def value(self, controls: Controls) -> float:
         """Return the factor on the next step's learning rate."""
@@ -69,11 +78,11 @@ class RateFactor:
         members = self.swarm.members
         period = state.measured.current_period + state.round_trip
         if members == 1:
-            self._movement = Movement()
+            self._movement.forget_values()
         elif self._movement.count(steps, state.scale * controls.rate):
             self._movement.measure(state.measured.sample(x), min(period, self._longest_period))
         self._steps += steps
-        averaged = averaged_members(members, period, self._longest_period)
+        averaged = averaged_members(members, period, self._longest_period, self._gap)
         highest = ceiling(averaged, self.tolerance)
         progress_made = 0.0 if self._progress is None else max(0.0, progress - self._progress)
         self._progress = max(progress, self._progress or 0.0)

@@ -198,6 +198,7 @@ class ExchangePolicy:
 
     def set_rate_scale(self, swarm: SetRateScale) -> None:
         self.rate.swarm = swarm
+        self.rule_state.measured.relative_speed = swarm.speed
 
     def rate_factor(self) -> float:
         """Return the factor on the next step's learning rate. Any thread may call it."""

@@ -3,8 +3,8 @@
 A block that an exchange has averaged is called *mixed*.
 
 Time is divided into windows. A window ends once it has enough steps and as many mixed blocks as the model has. With
-u_k the sum of all updates in window k, p_k its part that is orthogonal to the model's change in that window, W its
-steps, and x_0 the model at the member's first step:
+u_k the sum of all updates in window k, p_k the same without what unequal speeds explain, W its steps, and x_0 the model
+at the member's first step:
 
     period       tau = W * (blocks of the model) / (blocks mixed)
     spread       q   = |u_k| / (sqrt(W) |x - x_0|)
@@ -14,9 +14,10 @@ With IID data, updates only undo minibatch noise, and rho is near 0. With non-II
 leading away from the other members, so every update points back in the same direction. The moving average leaves out
 window k - 1, because momentum and incomplete mixing carry noise from one window into the next.
 
-Members with IID data also get persistent updates while they all move the same way with steps of different lengths. For
-a slower member, these updates point along the model's change, which p_k leaves out. The lengths also differ between
-parameters, above all with Adam, so the cosine is reduced by what a mismatch of STEP_MISMATCH would explain.
+Members with IID data also get persistent updates while they all move the same way with steps of different lengths.
+These point along the model's change for a slower member, and against it for a faster one, and p_k leaves that out.
+The lengths also differ between parameters, above all with Adam, so the cosine is reduced by what a mismatch of
+STEP_MISMATCH would explain.
 """
 
 from __future__ import annotations
@@ -44,12 +45,14 @@ class Disagreement:
     Attributes:
         persistence: A moving average from -1 to 1. It is 0 until three windows have ended.
         spread: The value q of the last window. It is None until the first window has ended.
+        relative_speed: This member's speed, divided by the mean of all members'. The caller keeps it current.
         total_steps: The steps that were recorded.
     """
 
     def __init__(self, layout: Layout, window_steps: int, memory: float) -> None:
         """`window_steps` is the minimum window length, and `memory` the span of moving averages, in windows."""
         self.persistence = 0.0
+        self.relative_speed = 1.0
         self.total_steps = 0
         self.spread: float | None = None
         self._exchanged_blocks = layout.exchanged  # number of blocks that exchanges may send
@@ -138,7 +141,9 @@ class Disagreement:
     def _update_persistence(self, change: Floats) -> None:
         pull = self._update_sum
         if 0.0 < (squared_change := _dot(change, change)) < math.inf:
-            pull = pull - np.float32(_dot(pull, change) / squared_change) * change
+            # Updates against the change also come from non-IID data, so only a higher speed excuses them.
+            along = max(min(0.0, 1 - self.relative_speed), _dot(pull, change) / squared_change)
+            pull = pull - np.float32(along) * change
         older_pull, older_change = self._older_windows
         norm = _norm(pull)
         if 0.0 < (norms := norm * _norm(older_pull)) < math.inf:
@@ -146,9 +151,8 @@ class Disagreement:
             cosine = _dot(pull, older_pull) / norms
             cosine -= min(max(0.0, cosine), explained / norms)
             # Each cosine is weighted by the squared norm of its update, because the small updates at a low learning
-            # rate carry little information about the data. A single cosine is noisy, so the first one does not
-            # replace the initial value.
-            self._total_weight = (1 - self._smoothing_factor) * (self._total_weight or norm * norm) + norm * norm
+            # rate carry little information about the data.
+            self._total_weight = (1 - self._smoothing_factor) * self._total_weight + norm * norm
             self.persistence += norm * norm / self._total_weight * (cosine - self.persistence)
         self._older_windows += np.float32(self._smoothing_factor) * (self._previous_window - self._older_windows)
         self._previous_window = np.stack([pull, np.nan_to_num(change, posinf=0.0, neginf=0.0)])

@@ -5,9 +5,9 @@ lone machine. The gain makes up for that, as far as three bounds allow:
 
     gain = max(floor, min(ceiling, ramp, movement limit))
 
-The *ceiling* follows the members that train and are averaged in time. The *ramp* approaches it gradually. The *movement
-limit* keeps the weights from changing too fast, which happens if the rate is high already, the batch is large, or
-the member drifts for long between exchanges. The *floor* is 1, except in a member's first steps.
+The *ceiling* follows the members that train, are averaged in time, and stay close. The *ramp* approaches it gradually.
+The *movement limit* keeps the weights from changing too fast, which happens if the rate is high already, the batch is
+large, or the member drifts for long between exchanges. The *floor* is 1, except in a member's first steps.
 """
 
 from __future__ import annotations
@@ -21,6 +21,9 @@ RAMP_STEPS_MAX = 500
 FLOOR_STEPS, FLOOR_PROGRESS = 100, 0.25
 # The largest movement (movement.py) in a long run. At 0.14, too high a rate ruins a convnet and a young transformer.
 MOVEMENT_MAX = 0.1
+# Members whose values differ by this share of the weights' size count less, and from twice as much not at all. Healthy
+# swarms stay below 0.1. Members with classes of their own can be much further apart without moving fast.
+GAP_MAX = 0.2
 SHORT_RUN_STEPS = 60  # a run of this many steps on each member may move twice as fast, since it has little time
 
 
@@ -42,7 +45,7 @@ DAMPED_SGD = SGD._replace(decay_share=0.4)  # the built-in trainer shortens the 
 ADAM = Tolerance(4 / 3, 0.05, 1.0)
 
 
-def averaged_members(members: int, period: float, longest_period: float) -> float:
+def averaged_members(members: int, period: float, longest_period: float, gap: float = 0.0) -> float:
     """Return how many of the training members reduce this member's noise, 1 or more.
 
     Models drift apart with the rate times the root of the period. This bound keeps them as close as members are that
@@ -53,8 +56,10 @@ def averaged_members(members: int, period: float, longest_period: float) -> floa
         members: The members that train, this one included.
         period: The steps until all of a step's changes have been averaged; infinite without exchanges.
         longest_period: The period from which the result is 1.
+        gap: The rms difference from peers' values, relative to the weights' size.
     """
-    return max(1.0, min(members, math.sqrt(longest_period / period)))
+    in_time = max(1.0, min(members, math.sqrt(longest_period / period)))
+    return in_time - (in_time - 1) * min(1.0, max(0.0, gap / GAP_MAX - 1))
 
 
 def ceiling(members: float, tolerance: Tolerance) -> float:

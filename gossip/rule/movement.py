@@ -30,15 +30,20 @@ class Movement:
 
     Attributes:
         value: The movement; 0 until it is measured, and while the weights are 0.
+        size: The size of the weights; 0 until it is measured.
     """
 
     def __init__(self) -> None:
-        self.value = 0.0
+        self.value = self.size = 0.0
         self._previous: Floats | None = None  # the values at the last measurement
         self._velocity: Floats = np.zeros((), np.float32)
         self._measured_steps = 0
         self._steps = 0  # since the last measurement
         self._factor_sum = 0.0  # of the factors on the rate in these steps
+
+    def forget_values(self) -> None:
+        """Leave out how x changes until the next measurement. The movement so far remains the best estimate."""
+        self._previous = None
 
     def count(self, steps: int, factor: float) -> bool:
         """Count steps whose learning rate was multiplied by `factor`, and return whether `measure` is due."""
@@ -62,6 +67,7 @@ class Movement:
             speed = math.sqrt(np.square(velocity, dtype=np.float64).mean())
             if math.isfinite(speed):
                 self._velocity = velocity
+                self.size = size
                 self.value = memory * speed / size if size else 0.0
         self._previous = values
         self._measured_steps += self._steps

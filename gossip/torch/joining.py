@@ -76,7 +76,8 @@ def join(
             downloads from peers.
         fresh: Do not resume an unfinished run.
         scaling: With `"members"`, give the optimizer the learning rate for a single machine; each step multiplies it by
-            `swarm.rate_scale`. Without that, more members hardly shorten a run. A joiner uses the swarm's setting.
+            `swarm.rate_scale`. Without that, more members often hardly shorten a run. A joiner uses the swarm's
+            setting.
         renormalise: If the members' data are non-IID, train BatchNorm layers with the swarm's running statistics (batch
             renormalisation) until the `with` block ends. The more the data differ, the stronger the correction.
         shared_buffers: Names of buffers to average like parameters, the same on all members. Running statistics are

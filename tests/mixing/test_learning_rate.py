@@ -75,6 +75,16 @@ def test_rare_exchanges_lower_the_gain(period: int, gain: float) -> None:
     assert member.policy.rule_state.gain == pytest.approx(gain, rel=0.05)
 
 
+@pytest.mark.parametrize(("gap", "gain"), [(0.15, 8), (0.3, 4.5), (0.6, 1), (math.inf, 1)])
+def test_distant_peers_lower_the_gain_although_the_weights_move_slowly(gap: float, gain: float) -> None:
+    """Members with classes of their own settle where exchanges undo their steps."""
+    member = Member(8)
+    member.train(520)
+    for _ in range(40):
+        member.policy.rate.on_gap(gap)
+    assert member.train(1) == pytest.approx([gain], rel=0.05)
+
+
 def test_factor_is_one_soon_after_exchanges_stop_and_returns_gradually() -> None:
     member = Member(8)
     member.train(520)
@@ -101,6 +111,9 @@ def test_factor_keeps_fast_weights_at_the_movement_limit(speed: float, gain: flo
     member._direction[:] = 0
     member._direction[::32] = math.sqrt(32)  # so few weights move that the size stays 1
     assert member.train(60, speed)[-1] == pytest.approx(gain, rel=0.05)
+    member.x = -member.x  # as after a download, which is no movement
+    member.policy.on_new_state()
+    assert member.train(20, speed) == pytest.approx([gain] * 20, rel=0.05)
 
 
 def test_too_high_a_rate_is_lowered_only_in_the_first_steps() -> None:

@@ -38,6 +38,11 @@ def test_trainer_gets_the_weights_without_scaling_too() -> None:
     assert effects == [SetRateScale(2, is_applied=False, weight=0.5, top_weight=1.5)]
 
 
+def test_trainer_gets_its_speed_relative_to_the_members_that_state_one() -> None:
+    effects = rate_scale([Claim(0, 80.0), Claim(0, 20.0), Claim(0, 0.0)], scales_rate=True).on_steps(report(), 0.0)
+    assert effects == [SetRateScale(3, is_applied=True, speed=1.6)]
+
+
 @pytest.mark.parametrize(
     ("settings", "fields", "suggestions"),
     [

@@ -108,15 +108,11 @@ def test_adam_gets_the_gain_with_non_iid_data_but_not_twice(gain: float, scale: 
     assert RULE.controls(state, 0.5).rate == rate
 
 
+@pytest.mark.parametrize(("pull", "heterogeneity"), [(0.0, 0.0), (0.5, 1.0)], ids=["IID", "non-IID"])
 @pytest.mark.parametrize(
-    ("is_adam", "speed", "mismatch", "pull", "heterogeneity"),
-    [
-        (False, 0.25, 0.0, 0.0, 0.0),
-        (True, 1.0, 0.25, 0.0, 0.0),
-        (False, 0.25, 0.0, 0.5, 1.0),
-        (True, 1.0, 0.25, 0.5, 1.0),
-    ],
-    ids=["slow member", "other second moments", "slow and non-IID", "other second moments and non-IID"],
+    ("is_adam", "speed", "mismatch"),
+    [(False, 0.25, 0.0), (False, 1.75, 0.0), (True, 1.0, 0.25)],
+    ids=["slow member", "fast member", "other second moments"],
 )
 def test_other_step_lengths_are_not_taken_for_non_iid_data(
     is_adam: bool, speed: float, mismatch: float, pull: float, heterogeneity: float
@@ -124,6 +120,7 @@ def test_other_step_lengths_are_not_taken_for_non_iid_data(
     """All members move the same way, and exchanges keep making up for this member's longer or shorter steps."""
     rng = np.random.default_rng(1)
     state = RULE.init(Layout(BLOCKS, is_adam=is_adam))
+    state.measured.relative_speed = speed
     x, common_step, lengths, own_direction = rng.standard_normal((4, BLOCKS, BLOCK), np.float32)
     for _ in range(100):
         own_step = speed * (1 + mismatch * lengths) * common_step + pull * own_direction
@@ -132,6 +129,18 @@ def test_other_step_lengths_are_not_taken_for_non_iid_data(
         RULE.exchange(state, np.arange(BLOCKS, dtype=np.int32), update)
         RULE.step(state, x, 1)
     assert RULE.heterogeneity(state) == heterogeneity
+
+
+def test_member_that_drifts_faster_than_exchanges_pull_it_back_is_non_iid() -> None:
+    """Its updates point against its model's change, as a fast member's do."""
+    rng = np.random.default_rng(1)
+    state = RULE.init(Layout(BLOCKS))
+    x, drift = rng.standard_normal((2, BLOCKS, BLOCK), np.float32)
+    for _ in range(40):
+        x += 0.5 * drift
+        RULE.exchange(state, np.arange(BLOCKS, dtype=np.int32), rng.standard_normal(x.shape, np.float32) - 0.5 * drift)
+        RULE.step(state, x, 1)
+    assert RULE.heterogeneity(state) == 1.0
 
 
 class OwnShare(Rule):

@@ -1,4 +1,4 @@
-"""Tells the trainer what its learning rate depends on: how many members train, and what their data weigh.
+"""Tells the trainer what its learning rate depends on: how many members train, how fast, and what their data weigh.
 
 mixing/learning_rate.py turns that into a factor on the rate. If the swarm does not scale its rate but would gain from
 it, the member that started the swarm is told so once, since only its user can change that.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Protocol
 
 from gossip.protocol.exchanging.data_weight import Claim, data_weights
@@ -29,6 +30,12 @@ class ScaleSettings(Protocol):
     seeds: tuple[tuple[bytes, str], ...]  # empty on the member that started the swarm
 
 
+def _relative_speed(claims: Sequence[Claim]) -> float:
+    """Return the first member's speed relative to the mean, rounded so that noise is no change; 1 if it is unknown."""
+    speeds = [claim.samples_per_s for claim in claims if claim.samples_per_s]
+    return round(claims[0].samples_per_s / fmean(speeds), 1) if claims[0].samples_per_s else 1.0
+
+
 class RateScale:
     """Counts the training members. `training_members` returns their claims, this node's first."""
 
@@ -45,8 +52,9 @@ class RateScale:
         if now < self._next_count_at:
             return []
         self._next_count_at = now + COUNT_EVERY_S
-        weights = data_weights(self._training_members())
-        swarm = SetRateScale(len(weights), self.is_applied, weights[0], max(weights))
+        claims = self._training_members()
+        weights = data_weights(claims)
+        swarm = SetRateScale(len(claims), self.is_applied, weights[0], max(weights), _relative_speed(claims))
         effects: list[Effect] = [] if swarm == self._sent else [swarm]
         self._sent = swarm
         if self._may_suggest and self._would_gain(report):

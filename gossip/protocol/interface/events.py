@@ -328,6 +328,7 @@ class SetRateScale:
     is_applied: bool = False  # whether the swarm scales its learning rate with their number
     weight: float = 1.0  # for this member's share of the data
     top_weight: float = 1.0  # the largest weight of any member
+    speed: float = 1.0  # this member's samples per second, divided by the members' mean
 
 
 @dataclass(frozen=True, slots=True)
