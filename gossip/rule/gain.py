@@ -21,8 +21,8 @@ RAMP_STEPS_MAX = 500
 FLOOR_STEPS, FLOOR_PROGRESS = 100, 0.25
 # The largest movement (movement.py) in a long run. At 0.14, too high a rate ruins a convnet and a young transformer.
 MOVEMENT_MAX = 0.1
-# Members whose values differ by this share of the weights' size count less, and from twice as much not at all. Healthy
-# swarms stay below 0.1. Members with classes of their own can be much further apart without moving fast.
+# Members whose values differ by this share of the weights' size count less, and from twice as much not at all. Swarms
+# on fast links stay below 0.1. Members with classes of their own can be much further apart without moving fast.
 GAP_MAX = 0.2
 SHORT_RUN_STEPS = 60  # a run of this many steps on each member may move twice as fast, since it has little time
 

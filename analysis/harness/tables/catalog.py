@@ -269,7 +269,6 @@ HARD_CASES: dict[str, Case] = {
 SCALING = Benchmark(
     name="scaling",
     module="harness.tasks.recipes.runner",
-    seeds=(41,),
     heading="recipe, case",
     lines={
         f"`{recipe}`, {label}": {"recipe": recipe, "members": 4} | case
