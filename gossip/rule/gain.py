@@ -37,8 +37,8 @@ class Tolerance(NamedTuple):
     decay_share: float  # the allowed movement falls to 0 in this last share of the run
 
 
-SGD = Tolerance(1.0, 0.025, 1.0)  # the linear rule of Goyal et al. 2017, arXiv 1706.02677; also for unknown optimizers
-DAMPED_SGD = SGD._replace(decay_share=0.4)  # the built-in trainer shortens the steps that would overshoot
+SGD = Tolerance(1.0, 0.1, 1.0)  # the linear rule of Goyal et al. 2017, arXiv 1706.02677; also for unknown optimizers
+DAMPED_SGD = Tolerance(1.0, 0.025, 0.4)  # the built-in trainer shortens the steps that would overshoot
 # Adam divides a step by the member's own noisy gradients, and averaging then cancels that noise. So the power 1 only
 # equals the square-root rule of synchronous training (Malladi et al. 2022, arXiv 2205.10287), and 3/2 its linear rule.
 # At 1, members stay behind synchronous training, since the ramp and late averaging cost progress too.
