@@ -6,13 +6,14 @@ import math
 import re
 from abc import ABC, abstractmethod
 from itertools import accumulate
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.parts import Part
 
 # The names of running means in Flax, Keras and PyTorch. Flax NNX adds "/value".
 MEAN_NAME = re.compile(r"(.*(?:^|/)(?:moving_|running_)?)mean(/value|/raw_value)?")
@@ -43,6 +44,7 @@ class FlatLeaves(ABC):
             self.starts[-1:] = accumulate(self.sizes[self.trained :], initial=-(-self.starts[-1] // BLOCK) * BLOCK)
         self.size = self.starts.pop()
         self._edited: dict[int, NDArray[Any]] = {}
+        self._private: set[int] = set()
 
     @abstractmethod
     def dtype(self, index: int) -> np.dtype[Any]: ...
@@ -58,6 +60,37 @@ class FlatLeaves(ABC):
     @abstractmethod
     def _values(self, index: int) -> NDArray[Any]:
         """Return an array's values without our edits, and if possible without a copy."""
+
+    def jax_array(self, index: int) -> Any:
+        """Return a leaf if it is a JAX array without edits, whose blocks can be reached on its device; else None."""
+        return None
+
+    def replace(self, index: int, array: Any) -> None:
+        """Put another array in the place of a `jax_array`. Nobody else may hold it."""
+        raise NotImplementedError
+
+    def is_private(self, index: int) -> bool:
+        """Return whether a leaf came from `replace`, and nobody else has seen it since. Its memory may be reused."""
+        return index in self._private
+
+    def read_part(self, part: Part) -> NDArray[Any]:
+        """Return some values of a leaf as a flat array, which must be neither changed nor kept."""
+        values = self.read(part.tensor)[part.first : part.end]
+        return values if part.rows is None else values.reshape(-1, BLOCK)[part.rows].reshape(-1)
+
+    def write_part(self, part: Part, new: NDArray[Any]) -> None:
+        values = self.edit(part.tensor)[part.first : part.end]
+        values.reshape(-1, part.width)[slice(None) if part.rows is None else part.rows] = new.reshape(-1, part.width)
+
+    @property
+    def running_variances(self) -> list[tuple[slice, slice]]:
+        """The spans of each running mean and its variance."""
+        spans = [slice(start, start + size) for start, size in zip(self.starts, self.sizes, strict=True)]
+        return list(zip(spans[self.trained :: 2], spans[self.trained + 1 :: 2], strict=True))
+
+    @property
+    def is_bfloat16(self) -> bool:
+        return all(self.dtype(index).name == "bfloat16" for index in range(len(self.names)))
 
     @property
     def edited(self) -> list[int]:
@@ -79,7 +112,27 @@ class FlatLeaves(ABC):
         return self._edited[index]
 
     def first_non_finite(self) -> str:
-        return next((name for index, name in enumerate(self.names) if not np.isfinite(self.read(index)).all()), "")
+        return next((name for index, name in enumerate(self.names) if not self._is_finite(index)), "")
+
+    def _is_finite(self, index: int) -> bool:
+        array = self.jax_array(index)
+        return bool((np.isfinite(self.read(index)) if array is None else abs(array) < np.inf).all())
+
+
+class AveragedState(Protocol):
+    """The part of an optimizer's state that exchanges use. Each has the layout of the trained parameters."""
+
+    @property
+    def squares(self) -> FlatLeaves | None:
+        """Adam's second moments."""
+
+    @property
+    def firsts(self) -> FlatLeaves | None:
+        """Adam's first moments, which bound the second."""
+
+    @property
+    def momentum(self) -> FlatLeaves | None:
+        """SGD's momentum."""
 
 
 def _running_statistics(numbers: dict[str, int], shapes: dict[int, tuple[int, ...]]) -> list[int]:

@@ -1,6 +1,7 @@
 """Holds the floating-point leaves of a user's parameters, without ever changing an array that the user has seen.
 
-Updates go to a copy of a leaf in CPU memory. `tree` turns these copies into arrays like the originals.
+Updates go to a copy of a leaf: in CPU memory, or for a streamed JAX array on its device. `tree` turns these copies into
+arrays like the originals.
 """
 
 from __future__ import annotations
@@ -58,14 +59,22 @@ class Leaves(FlatLeaves):
     def _values(self, index: int) -> NDArray[Any]:
         return np.asarray(self._all[self._numbers[index]])
 
+    def jax_array(self, index: int) -> Any:
+        leaf = self._all[self._numbers[index]]
+        return leaf if is_jax_array(leaf) and not leaf.weak_type and index not in self._edited else None
+
+    def replace(self, index: int, array: Any) -> None:
+        self._all[self._numbers[index]] = array
+        self._private.add(index)
+
     def tree(self) -> Any:
         """Return the parameters with all edits."""
         while self._edited:
             index, values = self._edited.popitem()
-            number = self._numbers[index]
-            self._all[number] = like(self._all[number], values.reshape(self.shapes[index]))
-            if index < len(self._before_step):
-                self._before_step[index] = _copy(self._all[number])
+            self.replace(index, like(self._all[self._numbers[index]], values.reshape(self.shapes[index])))
+        while self._private:
+            if (index := self._private.pop()) < len(self._before_step):
+                self._before_step[index] = _copy(self._all[self._numbers[index]])
         return self._rebuild(iter(self._all))
 
     def state(self) -> tuple[list[Any], list[Any]]:
@@ -75,7 +84,7 @@ class Leaves(FlatLeaves):
 
     def restore(self, state: tuple[list[Any], list[Any]]) -> None:
         self._all, self._before_step = state
-        self._edited = {}
+        self._edited, self._private = {}, set()
 
     def result_of_step(self, given: list[Any], factor: float) -> Any:
         """Return the tree for the next step, whose length should be scaled by `factor`. `given` came from `take`."""
@@ -113,7 +122,7 @@ class Leaves(FlatLeaves):
                 )
         self._all = list(leaves)
         self._rebuild = rebuild
-        self._edited = {}
+        self._edited, self._private = {}, set()
         self._scale_step()
         return leaves
 

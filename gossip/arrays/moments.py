@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -20,10 +19,10 @@ MOMENTUM_NAMES = ("trace", "momentum", "velocity")  # the first is optax's
 LOWER_BOUND_FACTOR = 0.019
 
 
-def bound_squares(squares: FlatLeaves, first_moment: Callable[[int], Any]) -> None:
-    """Raise the edited second moments to their lower bound. `first_moment` takes a leaf's index."""
+def bound_squares(squares: FlatLeaves, firsts: FlatLeaves) -> None:
+    """Raise the edited second moments to the lower bound that the first moments imply."""
     for index in squares.edited:
-        bound = np.square(np.asarray(first_moment(index)).reshape(-1), dtype=np.float32)
+        bound = np.square(firsts.read(index), dtype=np.float32)
         bound *= LOWER_BOUND_FACTOR
         np.maximum(squares.edit(index), bound, out=squares.edit(index), casting="unsafe")
 
@@ -33,6 +32,7 @@ class OptimizerState:
 
     Attributes:
         squares: Its second moments, with the layout of the trained parameters; None if it has none for each of them.
+        firsts: The first moments that go with them.
         momentum: Likewise its momentum, if it has no second moments.
     """
 
@@ -45,10 +45,11 @@ class OptimizerState:
             return numbers if [np.shape(self._all[n]) for n in numbers] == params.shapes[: params.trained] else []
 
         pairs = ((find(first), find(second)) for first, second in ADAM_NAMES)
-        self._firsts, seconds = next(filter(all, pairs), ([], []))
+        self._first_numbers, seconds = next(filter(all, pairs), ([], []))
         self._numbers = seconds or next(filter(None, map(find, MOMENTUM_NAMES)), [])  # of the averaged leaves
         self._averaged = Leaves([self._all[number] for number in self._numbers]) if self._numbers else None
         self.squares = self._averaged if seconds else None
+        self.firsts = Leaves([self._all[number] for number in self._first_numbers]) if seconds else None
         self.momentum = None if seconds else self._averaged
 
     def take(self, state: Any) -> None:
@@ -60,13 +61,15 @@ class OptimizerState:
             )
         if self._averaged is not None:
             self._given = self._averaged.take([leaves[number] for number in self._numbers])
+        if self.firsts is not None:
+            self.firsts.take([leaves[number] for number in self._first_numbers])
         self._all, self._rebuild = leaves, rebuild
 
     def result_of_step(self) -> Any:
         """Return the state with the peers' updates."""
         if self._averaged is not None and self._given:
-            if self.squares is not None:
-                bound_squares(self.squares, lambda index: self._all[self._firsts[index]])
+            if self.squares is not None and self.firsts is not None:
+                bound_squares(self.squares, self.firsts)
             for number, leaf in zip(self._numbers, self._averaged.result_of_step(self._given, 1.0), strict=True):
                 self._all[number] = leaf
         return self._rebuild(iter(self._all))

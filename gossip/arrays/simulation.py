@@ -80,7 +80,7 @@ def _make_loop(member: Any, policy: PolicyConfig) -> UserLoop:
         leaves.result_of_step(given, controls()[0])
 
     return UserLoop(
-        user_model(leaves, moments.squares, moments.momentum, policy.rule),
+        user_model(leaves, moments, policy.rule),
         hook,
         step,
         lambda: score_of(evaluate(leaves.tree())),

@@ -83,7 +83,7 @@ class Swarm(LoopMember):
         self._state = OptimizerState(state, leaves)
         self._holds_mean = False
         donor_loss = None if loss is None else lambda: loss(leaves.tree())
-        model = user_model(leaves, self._state.squares, self._state.momentum, options.rule, donor_loss)
+        model = user_model(leaves, self._state, options.rule, donor_loss)
         super().__init__(model, options, steps, name, scaling=scaling)
 
     @property

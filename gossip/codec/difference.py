@@ -13,9 +13,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip.codec.bits import pack_bits, take_array, take_bits
+from gossip.codec.bits import pack_bits, take_array
 from gossip.codec.body import Encoded, Part, Reader, join, malformed, name_parts
 from gossip.codec.interface import Vector
+from gossip.kernels import differences
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
 NAME = "difference"
@@ -32,10 +33,43 @@ class Difference(NamedTuple):
     is_relative_to_initial: bool  # whether the values are relative to the initial weights, rather than absolute
 
 
+class Rounded(NamedTuple):
+    """A fragment that has been checked, but not yet unpacked."""
+
+    bits: int
+    is_relative_to_initial: bool
+    spacings: Vector  # float32[n]; 0 with FLOAT32_BITS
+    parts: list[bytearray]  # the symbols' bit planes, or with FLOAT32_BITS the values
+
+    @property
+    def noise(self) -> Vector:
+        return self.spacings / np.float32(math.sqrt(12))
+
+    def add_to(self, values: Vector) -> Vector:
+        """Add the fragment to float32[n, BLOCK], and return that."""
+        if self.bits == FLOAT32_BITS:
+            values += np.frombuffer(self.parts[0], "<f4").reshape(values.shape)
+            return values
+        planes = (np.unpackbits(np.frombuffer(part, np.uint8), bitorder="little") for part in reversed(self.parts))
+        symbols = next(planes).astype(np.uint16)
+        for plane in planes:
+            symbols += symbols
+            symbols += plane
+        differences.add_levels(symbols.reshape(values.shape), self.spacings, self.bits, values)
+        return values
+
+
+def peaks_of(values: Vector) -> Vector:
+    """Return the largest magnitude in each block of float32[n, BLOCK]. It is not finite if a value is not."""
+    peaks = np.empty(len(values), np.float32)
+    differences.find_peaks(values, peaks)
+    return peaks
+
+
 def bits_for(values: Vector, noise: float) -> int:
     """Return the fewest bits that keep the rms rounding error of finite `values`, [n, BLOCK], below about `noise`."""
     # Levels that span +-peak are 2 * peak / 2^bits apart, which gives an rms error of peak / (sqrt(3) * 2^bits).
-    peak = math.sqrt(np.square(np.abs(values).max(1)).mean())
+    peak = float(np.linalg.norm(peaks_of(values))) / math.sqrt(len(values))
     return min(BITS_MAX, math.ceil(math.log2(max(2.0, peak / math.sqrt(3) / max(noise, 1e-30)))))
 
 
@@ -45,17 +79,11 @@ def encode_difference(values: Vector, bits: int, is_relative_to_initial: bool) -
     header = *name_parts(NAME), Part("form", bytes([bits, is_relative_to_initial]), is_incompressible=True)
     if bits == FLOAT32_BITS:
         return join(*header, Part("difference", values.astype("<f4").tobytes()))
-    half_level_count = 2 ** (bits - 1)
-    peaks = np.abs(values).max(1)
-    scaled = values * (half_level_count / np.maximum(peaks, np.float32(1e-30)))[:, None]
-    levels = np.floor(scaled).clip(-half_level_count, half_level_count - 1) + np.float32(0.5)
-    # Multiplying the spacing by <scaled, scaled> / <scaled, levels> makes the error orthogonal to the values.
-    squares, products = (np.einsum("ij,ij->i", scaled, other) for other in (scaled, levels))
-    spacing = peaks / half_level_count * squares / np.maximum(products, np.float32(1e-30))
-    symbols = (levels + half_level_count).astype(np.uint16).ravel()
+    symbols, spacings = np.empty(values.shape, np.uint16), np.empty(len(values), np.float32)
+    differences.round_to_symbols(values, peaks_of(values), bits, symbols, spacings)
     return join(
         *header,
-        Part("spacing", spacing.astype("<f4").tobytes()),
+        Part("spacing", spacings.astype("<f4").tobytes()),
         *(Part("difference", pack_bits(symbols & (1 << bit) != 0)) for bit in range(bits)),
     )
 
@@ -65,25 +93,28 @@ def is_difference(body: bytes) -> bool:
     return body.startswith(_PREFIX)
 
 
-def decode_difference(body: bytes, blocks: int) -> Difference:
-    """Decode a difference of `blocks` blocks. Raises PeerError("DECODE_FAILED") if it is malformed."""
+def read_difference(body: bytes, blocks: int) -> Rounded:
+    """Check a difference of `blocks` blocks. Raises PeerError("DECODE_FAILED") if it is malformed."""
     reader = Reader(body).expect_codec(NAME)
     bits, is_relative_to_initial = reader.take("form", 2)
     if bits == FLOAT32_BITS:
-        exact = take_array(reader, "difference", blocks * BLOCK, "<f4").reshape(blocks, BLOCK)
-        reader.end()
-        if not np.isfinite(exact).all():
+        spacings = np.zeros(blocks, np.float32)
+        parts = [reader.take("difference", 4 * blocks * BLOCK)]
+        if not np.isfinite(np.frombuffer(parts[0], "<f4")).all():
             raise malformed("difference: a value that is not finite")
-        return Difference(exact, np.zeros(blocks, np.float32), bool(is_relative_to_initial))
-    if not 0 < bits <= BITS_MAX:
+    elif 0 < bits <= BITS_MAX:
+        spacings = take_array(reader, "spacing", blocks, "<f4")
+        if not np.all((spacings >= 0) & (spacings <= 4 * MAGNITUDE_MAX / 2**bits)):
+            raise malformed(f"spacing: a value beyond {MAGNITUDE_MAX:.0f}, negative or not finite")
+        parts = [reader.take("difference", blocks * BLOCK // 8) for _ in range(bits)]
+    else:
         raise malformed(f"a difference of {bits} bits, expected 1 to {BITS_MAX}")
-    spacing = take_array(reader, "spacing", blocks, "<f4")
-    if not np.all((spacing >= 0) & (spacing <= 4 * MAGNITUDE_MAX / 2**bits)):
-        raise malformed(f"spacing: a value beyond {MAGNITUDE_MAX:.0f}, negative or not finite")
-    symbols = np.zeros(blocks * BLOCK, np.uint16)
-    for bit in range(bits):
-        symbols |= take_bits(reader, "difference", symbols.size).astype(np.uint16) << bit
     reader.end()
-    values = symbols.reshape(blocks, BLOCK).astype(np.float32) - np.float32(2 ** (bits - 1) - 0.5)
-    values *= spacing[:, None]
-    return Difference(values, spacing / np.float32(math.sqrt(12)), bool(is_relative_to_initial))
+    return Rounded(bits, bool(is_relative_to_initial), spacings, parts)
+
+
+def decode_difference(body: bytes, blocks: int) -> Difference:
+    """Decode a difference of `blocks` blocks. Raises PeerError("DECODE_FAILED") if it is malformed."""
+    rounded = read_difference(body, blocks)
+    values = rounded.add_to(np.zeros((blocks, BLOCK), np.float32))
+    return Difference(values, rounded.noise, rounded.is_relative_to_initial)

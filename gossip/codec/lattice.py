@@ -18,7 +18,7 @@ from gossip.codec.answer import Answer, decode_answer, encode_answer
 from gossip.codec.body import Encoded
 from gossip.codec.interface import Applied, Blocks, Codec, Coder, Mask, Vector
 from gossip.codec.momentum import BlockMoments
-from gossip.codec.offer import MODEL_BLOCKS_MAX, Offer, OfferRecord, decode_offer, encode_offer, offer_blocks_max
+from gossip.codec.offer import Offer, OfferRecord, decode_offer, encode_offer, offer_blocks_max
 from gossip.codec.unreadable_blocks import COPY_REQUEST_CODE, UnreadableBlocks
 from gossip.kernels import exchange, syndromes
 from gossip.kernels.blocks import BLOCK
@@ -30,6 +30,7 @@ from gossip.protocol.interface.messages import COMPACT_BITS, DEFAULT_CODEC
 COMPACT_RANGE_FACTOR = np.float32(2**0.5)
 # The rms difference, as a share of the range, at which a block's largest difference exceeds the range.
 FAILURE_RANGE_FRACTION = 0.25
+MEDIAN_SAMPLE_BLOCKS = 1 << 14  # the median range is taken over at most this many evenly spaced blocks
 
 
 @dataclass(frozen=True)
@@ -81,8 +82,7 @@ class LatticeCoder(Coder):
 
     def on_surveyed(self) -> None:
         """Update the median range, after `measure` has covered every block."""
-        # In a huge model, use evenly spaced blocks, at most MODEL_BLOCKS_MAX of them.
-        sampled_ranges = self.ranges[:: -(-self.ranges.size // MODEL_BLOCKS_MAX)]
+        sampled_ranges = self.ranges[:: -(-self.ranges.size // MEDIAN_SAMPLE_BLOCKS)]
         nonzero_ranges = sampled_ranges[sampled_ranges > 0.0]
         middle = nonzero_ranges.size // 2
         nonzero_ranges.partition(middle)

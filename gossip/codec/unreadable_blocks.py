@@ -39,6 +39,7 @@ class UnreadableBlocks:
     def __init__(self, n_blocks: int) -> None:
         self._failed_by = np.zeros(n_blocks, np.uint16)
         self._cleared_by = np.full(n_blocks, -1, np.int32)  # key prefix of the peer that last cleared the failures
+        self._may_have_lost_blocks = False  # saves a search of the whole model
         self._peers: dict[bytes, int] = {}  # peer's key -> index that selects its bit, in order of first use
 
     def on_decoded_by(self, blocks: NDArray[np.int32], peer: bytes) -> None:
@@ -57,15 +58,16 @@ class UnreadableBlocks:
         """Record that `peer` could not read these blocks, in an exchange that we started."""
         peer_index = self._peers.setdefault(peer, len(self._peers))
         self._failed_by[blocks] |= np.uint16(1 << peer_index % _PEER_BITS)
+        self._may_have_lost_blocks |= bool(blocks.size and self._is_lost(blocks).any())
 
     def _is_lost(self, blocks: NDArray[np.int32] | slice) -> NDArray[np.bool_]:
         return np.bitwise_count(self._failed_by[blocks]) >= LOST_AFTER_FAILURES
 
     def blocks(self) -> NDArray[np.int64]:
         """Return the lost blocks to ask for in the next offer: int64[at most REQUESTED_COPIES_MAX], ascending."""
-        if not np.count_nonzero(self._failed_by):
-            return np.zeros(0, np.int64)
-        return self._is_lost(slice(None)).nonzero()[0][:REQUESTED_COPIES_MAX]
+        lost = self._is_lost(slice(None if self._may_have_lost_blocks else 0)).nonzero()[0]
+        self._may_have_lost_blocks = bool(lost.size)
+        return lost[:REQUESTED_COPIES_MAX]
 
     def copies(self, x: NDArray[np.float32], rows: NDArray[np.int32], offer: Offer) -> Copies | None:
         """Return our values of the blocks that a peer's offer asks for; None if it asks for none.

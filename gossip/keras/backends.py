@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from gossip.arrays.leaves import like
 from gossip.errors import SpecError
+from gossip.mixing.parts import Part
 
 
 class Backend:
@@ -31,12 +32,33 @@ class Backend:
     def write(self, variable: Any, values: NDArray[Any]) -> None:
         variable.assign(values)
 
+    def jax_array(self, variable: Any) -> Any:
+        """Return the values if they are a JAX array, and otherwise None."""
+        return None
+
+    def has_remote_parts(self, variable: Any) -> bool:
+        """Return whether `read` would copy the variable from a GPU, so that the next two methods are better."""
+        return "GPU" in str(getattr(variable.value, "device", "")) and bool(variable.shape)
+
+    def read_part(self, variable: Any, part: Part) -> NDArray[Any]:
+        return np.asarray(variable.value.gather_nd(_coordinates(variable, part)))
+
+    def write_part(self, variable: Any, part: Part, values: NDArray[Any]) -> None:
+        variable.value.scatter_nd_update(_coordinates(variable, part), values)
+
     def wait(self, variable: Any) -> None:
         """Wait until the last step has computed the values."""
 
     def attached(self) -> AbstractContextManager[None]:
         """Return a context within which `write` reaches the next step of `fit`."""
         return nullcontext()
+
+
+def _coordinates(variable: Any, part: Part) -> Any:
+    """Return the indices of a part's values, int64[n, axes], computed on the device."""
+    positions = keras.ops.reshape(keras.ops.add(part.starts[:, None], np.arange(part.width)), [-1])
+    strides = np.cumprod([1, *variable.shape[:0:-1]])[::-1]
+    return positions[:, None] // strides % np.array(variable.shape, np.int64)
 
 
 class TorchBackend(Backend):
@@ -98,6 +120,9 @@ class JaxBackend(Backend):
             arrays[number] = like(arrays[number], values)
             if next_arrays := self._next_state.get(self._places[id(variable)][0]):
                 next_arrays[number] = arrays[number]
+
+    def jax_array(self, variable: Any) -> Any:
+        return None if (array := self._value(variable)).weak_type else array
 
     def wait(self, variable: Any) -> None:
         self._value(variable).block_until_ready()

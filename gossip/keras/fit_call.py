@@ -22,6 +22,7 @@ class FitCall:
         callbacks: All of them, in order.
         samples: For training; 0 if unknown, as is `held_out_samples`.
         first_epoch: The `initial_epoch`.
+        callback_list: Which calls the callbacks; None if the user's code calls ours itself.
     """
 
     frame: FrameType
@@ -29,6 +30,7 @@ class FitCall:
     samples: int
     held_out_samples: int
     first_epoch: int
+    callback_list: Any = None
 
     @classmethod
     def find(cls) -> FitCall:
@@ -40,7 +42,8 @@ class FitCall:
             return cls(caller_outside("keras."), [], 0, 0, 0)
         names = frame.f_back.f_locals
         samples, held_out = map(count_samples, (names.get("x"), names.get("val_x")))
-        return cls(frame.f_back, frame.f_locals["self"].callbacks, samples, held_out, names.get("initial_epoch") or 0)
+        listed = frame.f_locals["self"]
+        return cls(frame.f_back, listed.callbacks, samples, held_out, names.get("initial_epoch") or 0, listed)
 
 
 def count_samples(data: Any) -> int:

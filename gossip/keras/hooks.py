@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import warnings
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
@@ -15,7 +16,7 @@ from gossip.keras.decisions import EpochSchedules, share_decisions
 from gossip.keras.fit_call import FitCall
 from gossip.keras.rates import Rates
 from gossip.keras.swarm import Swarm
-from gossip.loop.decisions import Decisions
+from gossip.loop.decisions import Decisions, replaced
 from gossip.loop.loop_watch import LoopWatch
 from gossip.loop.membership import TrainerMembership
 
@@ -79,6 +80,7 @@ class GossipCallback(keras.callbacks.Callback):
                 "members make together, such as callback(steps=100_000)"
             )
         with ExitStack() as hooks:
+            hooks.enter_context(replaced(call.callback_list or self, "on_train_batch_end", self._end_batch))
             progress = restore_backup(call.callbacks, self, lambda: swarm.saved(), hooks)
             self.swarm = swarm = Swarm(model, self._ticket, progress, **{"steps": planned, **self._options})
             try:
@@ -99,9 +101,14 @@ class GossipCallback(keras.callbacks.Callback):
         if self._fit is not None:
             self._fit.before_batches(batch)
 
-    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+    def _end_batch(self, call_others: Callable[..., None], batch: int, logs: Any = None) -> None:
+        """Precede the callbacks' `on_train_batch_end`.
+
+        If a callback overrides that method, Keras fetches all metrics after each batch, and so waits for the device.
+        """
         if self._fit is not None and self._fit.after_batches(batch, (logs or {}).get("loss")):
             self.model.stop_training = True
+        call_others(batch, logs)
 
     def on_test_begin(self, logs: Any = None) -> None:
         if self._fit is not None and self._evaluates_mean:

@@ -41,7 +41,10 @@ class Rates:
     def set(self, factor: float, progress: float) -> None:
         """Set the next step's controls."""
         self._values = np.array([factor, progress], np.float32)
-        if not self._is_jax:
+        if keras.backend.backend() == "torch":  # `assign` would upload an array, and wait for the GPU to do so
+            for element, value in zip(self._input.value.data, (factor, progress), strict=True):
+                element.fill_(value)
+        elif not self._is_jax:
             self._input.assign(self._values)
 
     @contextmanager

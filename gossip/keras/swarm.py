@@ -11,7 +11,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from gossip.arrays.blocks import LeafBlocks
 from gossip.arrays.model import user_model
+from gossip.keras.backends import TorchBackend
+from gossip.keras.torch_blocks import torch_model
 from gossip.keras.variables import ModelVariables
 from gossip.loop.arguments import loop_options
 from gossip.loop.fingerprint import Fingerprint
@@ -60,9 +63,8 @@ class Swarm(LoopMember):
             variables.flush()
             return loss and loss()
 
-        exchanged = user_model(
-            variables.weights, variables.squares, variables.momentum, options.rule, loss and donor_loss
-        )
+        device_model = torch_model if isinstance(variables.backend, TorchBackend) else LeafBlocks
+        exchanged = user_model(variables.weights, variables, options.rule, loss and donor_loss, device_model)
         exchanged = replace(exchanged, frozen=FrozenPart(names=list(variables.frozen)))
         options = replace(
             options, fingerprint=Fingerprint(variables.settings | settings, variables.frozen), progress=progress

@@ -16,6 +16,7 @@ from gossip.arrays.moments import bound_squares
 from gossip.errors import SpecError
 from gossip.keras.backends import Backend, find_backend
 from gossip.loop.fingerprint import FLOAT_STORAGE, PROJECTIONS, FrozenTensor
+from gossip.mixing.parts import Part
 
 STATISTICS = ("moving_mean", "moving_variance")
 ADAMS = keras.optimizers.Adam, keras.optimizers.Nadam, keras.optimizers.Lamb
@@ -49,7 +50,27 @@ class Variables(FlatLeaves):
         for index in self._edited.keys() - self._viewed:
             self._backend.write(self.variables[index], self._edited[index].reshape(self.shapes[index]))
         self._edited = {}
-        self._viewed = set()
+        self._viewed, self._private = set(), set()
+
+    def jax_array(self, index: int) -> Any:
+        return None if index in self._edited else self._backend.jax_array(self.variables[index])
+
+    def replace(self, index: int, array: Any) -> None:
+        self._backend.write(self.variables[index], array)
+        self._private.add(index)
+
+    def read_part(self, part: Part) -> NDArray[Any]:
+        variable = self.variables[part.tensor]
+        if part.tensor in self._edited or not self._backend.has_remote_parts(variable):
+            return super().read_part(part)
+        return self._backend.read_part(variable, part)
+
+    def write_part(self, part: Part, new: NDArray[Any]) -> None:
+        variable = self.variables[part.tensor]
+        if part.tensor in self._edited or not self._backend.has_remote_parts(variable):
+            super().write_part(part, new)
+        else:
+            self._backend.write_part(variable, part, new.astype(self.dtype(part.tensor), copy=False))
 
     def _values(self, index: int) -> NDArray[Any]:
         return self._backend.read(self.variables[index])
@@ -62,6 +83,7 @@ class ModelVariables:
         backend: Reads and writes them.
         weights: The trained variables, and the running statistics of trainable layers.
         squares: Adam's second moments, if one optimizer has them for all trained variables.
+        firsts: The first moments that go with them.
         momentum: Likewise SGD's momentum.
         frozen: Summaries of the variables that nothing changes, by name.
         settings: Of the layers, as far as the same weights would behave differently with others.
@@ -93,14 +115,14 @@ class ModelVariables:
                 constants = {part: keras.ops.convert_to_numpy(getattr(layer, part)) for part in ("mean", "variance")}
                 self.frozen |= {f"{name}/{part}": _summary(values.ravel()) for part, values in constants.items()}
         adams = [optimizer for optimizer in optimizers if isinstance(optimizer, ADAMS)]
-        self._firsts = self._moments(adams, "_momentums")
-        self.squares = self._moments(adams, "_velocities") if self._firsts else None
+        self.firsts = self._moments(adams, "_momentums")
+        self.squares = self._moments(adams, "_velocities") if self.firsts else None
         self.momentum = self._moments(optimizers, "momentums")
 
     def flush(self) -> None:
         """Move all edits to the model and its optimizer."""
-        if self.squares is not None and self._firsts is not None:
-            bound_squares(self.squares, self._firsts.read)
+        if self.squares is not None and self.firsts is not None:
+            bound_squares(self.squares, self.firsts)
         for variables in filter(None, (self.weights, self.squares, self.momentum)):
             variables.flush()
 

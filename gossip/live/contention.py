@@ -14,6 +14,7 @@ MEASURE_EVERY_S = 0.5  # the system counts idle time in ticks of 10 ms, so short
 # The share of an exchange's CPU time in which it holds the GIL. A loop that uses the CPU is assumed to wait for
 # that long, even if cores are idle.
 GIL_SHARE = 0.5
+STREAMED_GIL_SHARE = 0.15  # the kernels of a streamed model's large messages run long without it
 
 
 class Clocks(NamedTuple):
@@ -31,9 +32,10 @@ def read_clocks() -> Clocks:
 class Contention:
     """Measures contention: 0 if a core is idle and training hardly uses the CPU, as beside a GPU; 1 if all are busy."""
 
-    def __init__(self, read: Callable[[], Clocks] = read_clocks, cores: int = 0) -> None:
+    def __init__(self, read: Callable[[], Clocks] = read_clocks, cores: int = 0, is_streamed: bool = False) -> None:
         """`cores` is the number that this process may use; 0 asks the system."""
         self._read = read
+        self._is_streamed = is_streamed
         self._cores = cores or available_cores()
         self._before = read()
         self._exchange_cpu_s = 0.0
@@ -47,7 +49,11 @@ class Contention:
             # A container may see idle cores that it must not use.
             idle_cores = min(idle_s / wall_s, self._cores - process_s / wall_s)
             training_cores = (process_s - (exchange_cpu_s - self._exchange_cpu_s)) / wall_s
-            self._value = min(1.0, max(0.0, 1 - idle_cores, GIL_SHARE * min(1.0, training_cores)))
+            busy_share = min(1.0, max(0.0, training_cores))
+            if self._is_streamed:  # long kernels delay the loop only while it needs a core itself
+                self._value = min(1.0, max(1 - idle_cores, STREAMED_GIL_SHARE)) * busy_share
+            else:
+                self._value = min(1.0, max(1 - idle_cores, GIL_SHARE * busy_share))
             self._before = clocks
             self._exchange_cpu_s = exchange_cpu_s
         return self._value

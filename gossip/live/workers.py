@@ -6,7 +6,8 @@ thread.
 The trainer's thread owns the parameters. Between two steps it runs the jobs in its mailbox (a queue). It blocks on the
 mailbox only while training is stopped or `train.steps_per_s` delays the next step. Exchange jobs can also run in the
 middle of a long step. The compute kernels release the GIL, so encoding and networking run in parallel with training.
-Stages that touch a user's tensors run on the thread of the user's training loop.
+Stages that touch a user's tensors run on the thread of the user's training loop. The exchanges of a streamed model work
+on copies, and go on once the loop has made them.
 
 For a small model, an exchange needs little arithmetic, and most of its time goes into waking threads whose CPU caches
 have gone cold. So the trainer's thread encodes and decodes such exchanges itself, and wakes the main loop only once for
@@ -30,7 +31,7 @@ from gossip.live.contention import Contention
 from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import initial_report_period
 from gossip.protocol.interface import events as ev
-from gossip.training.effect_stages import EffectStages, Stage, is_effect_result
+from gossip.training.effect_stages import EffectStages, Later, Stage, is_effect_result
 from gossip.training.interface import NodeTrainer, WorkerThread
 
 SAVE_TIMEOUT_S = 10.0  # how long an exiting node waits for a checkpoint that is being written
@@ -78,9 +79,8 @@ class LiveWorkers:
         self._deliver = deliver
         self._wake = wake
         self._is_wake_due = False  # whether the main loop has to be woken; only the trainer's thread uses this
-        self._is_small_model = (
-            trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is WorkerThread.TRAINER
-        )
+        self._is_streamed = trainer.replica.store.is_streamed
+        self._is_small_model = trainer.replica.store.exchanged <= SMALL_MODEL_MAX and not self._is_streamed
         self._may_work_on_main_thread = self._is_small_model and not trainer.exchange_cpu.is_store_thread_training
         self._unfinished_jobs: deque[None] = deque()  # an item for each job of the trainer's thread; thread-safe
         self._mailboxes: dict[WorkerThread, queue.SimpleQueue[_Job | None]] = {
@@ -91,7 +91,7 @@ class LiveWorkers:
         self._exchange_jobs: deque[_RunOnceJob] = deque()
         trainer.period = initial_report_period(every_steps)
         trainer.serve_exchanges = self._serve_exchanges
-        self._contention = Contention()
+        self._contention = Contention(is_streamed=self._is_streamed)
         self._is_stepping = False
         self._step_s_min = step_s_min
         self._next_step_at = 0.0
@@ -190,6 +190,8 @@ class LiveWorkers:
         """Post the next stage of a chain to its thread, or deliver the chain's result."""
         if is_effect_result(value):
             self._deliver_now(value)
+        elif isinstance(value, Later):
+            value.copied.add_done_callback(lambda _: self._post_next_stage(stages, value.value, post))
         elif stages:
             stage, *rest = stages
             post(stage.where, lambda: self._post_next_stage(rest, stage.work(value), post))
@@ -254,6 +256,10 @@ class LiveWorkers:
                     if wait_s <= 0:
                         self._step()
                         continue
+            elif self._is_streamed and self._is_stepping:  # its exchanges may keep the mailbox full
+                trainer.wake()
+                self._step()
+                self._wake_if_due()
             try:
                 job = mailbox.get(timeout=wait_s)
             except queue.Empty:

@@ -1,8 +1,7 @@
-"""Applies peers' updates directly to the tensors of a model that is too large to copy (a "streamed" model).
+"""Lets exchanges reach a model that is too large to copy (a "streamed" model).
 
-Background threads encode and decode offers and answers, but do not access the tensors. They queue each read or write as
-a job, which the training loop's thread runs between two optimizer steps. An exchange therefore waits until the current
-step has ended.
+Between two optimizer steps, the loop's thread only advances the pipeline (mixing/pipeline.py): it adds the finished
+updates to the tensors, and starts the copies that the node's threads have requested. It never waits for these threads.
 """
 
 from __future__ import annotations
@@ -19,16 +18,17 @@ from gossip.mixing.config import PolicyConfig
 from gossip.mixing.device_model import DeviceModel
 from gossip.mixing.device_store import DeviceStore
 from gossip.mixing.replica import Replica
-from gossip.training.interface import WorkerThread
+from gossip.platforms.signals import ctrl_c_deferred
+from gossip.training.interface import STREAMED_NETWORK_CPU_FACTOR, WorkerThread
 from gossip.transfer.transfer import Fragments
 
-# If no exchange has read the model for this many seconds, a small subset of its parameters is read anyway, so that NaN
-# and infinity are detected.
+# The rule's sample is read at least this often, also without peers, so that NaN and infinity are detected.
 FINITE_CHECK_EVERY_S = 2.0
+SAMPLE_EVERY_STEPS = 4  # with peers. In a member's first steps, the weights change fast, and it is read after each.
 
 
 class DeviceSync(LoopSteps):
-    """Runs the queued reads and writes of a streamed model between optimizer steps.
+    """Advances a streamed model's pipeline between optimizer steps.
 
     Args:
         model: The description of the user's model.
@@ -43,7 +43,7 @@ class DeviceSync(LoopSteps):
         whole: Reads and writes the whole model, for example when a peer downloads it.
     """
 
-    store_thread = WorkerThread.LOOP
+    load_thread = WorkerThread.LOOP
 
     def __init__(
         self,
@@ -56,40 +56,44 @@ class DeviceSync(LoopSteps):
     ) -> None:
         super().__init__(steps, clock)
         self._device = device
-        self._store = DeviceStore(device, seed)
+        self._store = DeviceStore(device, seed, self._job_posted.set)
+        self.pipeline = self._store.pipeline
+        self.exchange_cpu.network_factor = STREAMED_NETWORK_CPU_FACTOR
         self.replica = Replica(self._store, seed, policy_within_memory(policy, device.blocks * BLOCK))
         self.whole = StreamedModel(model, device, lambda: self.steps + self.replica.counts.exchanges, clock)
-        self._is_finite = True
-        self._rule_applied_at_step = steps
-        self._read_count_at_last_check = self._store.reads
-        self._last_read_at_s = -math.inf
+        self._rule_applied_at_step = self._sampled_at_step = steps
+        self._sampled_at_s = -math.inf
 
     @property
     def is_finite(self) -> bool:
-        return self._is_finite and not self._store.has_invalid_blocks
+        return not self._store.has_invalid_blocks
 
     def on_step(self) -> None:
         self.wait_while_paused(math.inf)
-        # Run the jobs before counting the step. Counting may start a new exchange, but only a limited number of
-        # exchanges can be open. A job that applies a peer's reply closes an exchange, and so makes room.
-        self.do_jobs()
         self.count()
-        self._check_finite_if_due()
+        self.do_jobs()
+        if self.period_ended_at == self.steps:  # last, because the thread that this wakes would compete with ours
+            self.report_due.set()
 
     def count(self) -> None:
-        """Count a step, and wake the thread that reports steps: once in `self.every` steps, or after any slow step."""
+        """Count a step. A period ends once in `self.every` steps, or after any slow step."""
         super().count()
         if self.steps >= self.period_ended_at + self.every or self.has_long_steps:
             self.period_ended_at = self.steps
-            self.report_due.set()
+            gap_max = min(SAMPLE_EVERY_STEPS, 1 + self.replica.policy.steps // SAMPLE_EVERY_STEPS**2)
+            is_needed = not self.is_alone and self.steps >= self._sampled_at_step + gap_max
+            if is_needed or self.clock() > self._sampled_at_s + FINITE_CHECK_EVERY_S:
+                self._sampled_at_step, self._sampled_at_s = self.steps, self.clock()
+                self._store.request_sample()
 
     def sync_now(self) -> None:
         # Look the tensors up again: after this call, the caller may read them to compute the mean of several models.
         self._device.check()
         self.do_jobs()
-        self._check_finite_if_due()
+        self.report_due.set()
 
     def load(self, fragments: Fragments) -> None:
+        self.pipeline.accepts_changes = False
         self.do_jobs()
         self.whole.write(fragments)
 
@@ -107,25 +111,25 @@ class DeviceSync(LoopSteps):
     def on_download(self) -> None:
         """Prepare for the local model to be replaced by a model downloaded from peers."""
         self.whole.close()
-        # Force a new read: the parameter subset that the update rule monitors was read from the old model.
-        self._last_read_at_s = -math.inf
+        self.pipeline.discard()
+
+    def after_download(self) -> None:
+        self.pipeline.advance(blocking=True)  # a sample of the old model may still be on its way
+        self._store.read_sample()
+
+    @property
+    def _has_work(self) -> bool:
+        return super()._has_work or self.pipeline.has_work
 
     def _before_jobs(self) -> None:
         self._device.check()
+
+    def _after_jobs(self, may_touch_tensors: Callable[[], bool]) -> None:
+        if self.pipeline.is_idle or not may_touch_tensors():
+            return
         self._device.wait()
-
-    def _check_finite_if_due(self) -> None:
-        """Check newly read parameters for NaN and infinity. If none were read recently, read a subset first.
-
-        Nothing is read while the local model is "set aside", which means that the tensors temporarily hold another
-        model.
-        """
-        is_due = self.clock() > self._last_read_at_s + FINITE_CHECK_EVERY_S and not self.whole.is_set_aside
-        if is_due and self._store.reads == self._read_count_at_last_check:
-            with self.lock:
-                self._device.check()
-                self._store.read_sample()
-        if self._store.reads != self._read_count_at_last_check:
-            self._read_count_at_last_check = self._store.reads
-            self._last_read_at_s = self.clock()
-            self._is_finite = self._is_finite and self._store.is_finite()
+        started_at = self.clock()
+        self._device.check()
+        with ctrl_c_deferred():
+            self.pipeline.advance()
+        self.exchange_cpu.loop_s += self.clock() - started_at

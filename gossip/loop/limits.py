@@ -29,7 +29,9 @@ SMALL_MAX = 1 << 19  # the most values that a small model has
 STREAMED_ABOVE = LOW_RANK_PARAMETERS_MAX
 STREAMED_MAX = 16_000_000_000  # the most values that a streamed model may have
 COPIED_MAX = MODEL_BLOCKS_MAX * BLOCK  # the most values that a model with a CPU copy may have
-STREAMED_BYTES = 0.5  # peak extra memory for a streamed model, in bytes per parameter
+# Extra memory for a streamed model, in bytes per parameter. Blocks in flight on a fast link take up to 2 more, but
+# outer momentum is not used there.
+STREAMED_BYTES = 0.5
 COPIED_BYTES = 20  # peak extra memory for a model with a CPU copy, in bytes per parameter
 # Additional bytes per parameter for outer momentum, which is momentum on the model's change over many steps.
 OUTER_MOMENTUM_BYTES = 2

@@ -50,6 +50,7 @@ FINGERPRINT_TIMEOUT_S = 60.0  # long, because a fingerprint may be queued behind
 FINGERPRINT_SOURCES_MAX = 3  # the maximum number of members that are asked for their fingerprints
 STEP_COUNT_TIMEOUT_S = 1.0  # timeout for the node to count the loop's last steps
 STEP_COUNT_WAIT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it
+END_MARGIN_STEPS = 4  # the run's end counts as near from this many steps before it is expected
 LOSS_EVERY_S = 1.0  # minimum interval between reads of the loss tensor, because a read may wait for a GPU
 LAYOUT_WAIT_S = 60.0  # warn if a peer has not adopted the unfrozen parameters after this long
 # Timeouts of `wait_for_end`.
@@ -696,10 +697,10 @@ class LoopMember:
         self._raise_failure()
         self._trainer.data_size = self._data_size()
         # Wait until the progress includes this step, so that `is_over` is current before the next slow step starts.
-        if self._sync.has_long_steps:
+        # A streamed model's node is busy after a step, so its loop waits only when the end may be near.
+        is_midway = 0 < self._sync.progress_at(self._sync.steps + END_MARGIN_STEPS) < 1
+        if self._sync.has_long_steps and not (self._model.is_streamed and is_midway):
             self._node.wait_until_counted(STEP_COUNT_WAIT_SHARE * self._sync.step_s)
-            # Counting may have started an exchange with a peer. Serve it now instead of after the next step.
-            self._sync.do_jobs()
         if not self._sync.is_finite:
             self._leave_with_non_finite_model(self._model.first_non_finite_tensor())
         was_alone = self._is_alone

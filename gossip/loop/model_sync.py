@@ -48,7 +48,7 @@ class ModelSync(LoopSteps):
     """Syncs a small or medium model through an `ArrayStore`. `lock` also guards the mirrors."""
 
     whole: CopiedModel
-    store_thread = WorkerThread.TRAINER
+    load_thread = WorkerThread.TRAINER
 
     def __init__(
         self, model: UserModel, seed: int, steps: int, policy: PolicyConfig, clock: Callable[[], float]

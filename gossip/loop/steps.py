@@ -2,7 +2,7 @@
 
 No other thread touches the user's tensors through their library: a GPU's driver may not allow that, and the current
 device and autocast belong to one thread. A subclass brings the exchanges' updates to the tensors: through a copy of the
-model (model_sync.py), or in place (device_sync.py).
+model (model_sync.py), or through copies of some blocks (device_sync.py).
 
 A sync applies the exchanges' updates to the tensors. The trainer's thread, one of the node's background threads,
 reports the loop's steps to the node once per period of several steps. The replica carries out the local model's
@@ -20,9 +20,9 @@ from collections.abc import Callable
 from gossip.loop.whole_model import WholeModel
 from gossip.mixing.replica import Replica
 from gossip.platforms.signals import ctrl_c_deferred
-from gossip.protocol.exchanging.controller import time_budget
-from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
-from gossip.training.interface import WorkerThread
+from gossip.protocol.exchanging.controller import LONG_STEP_S, time_budget
+from gossip.protocol.exchanging.pacing import REPORT_S
+from gossip.training.interface import ExchangeCpu, WorkerThread
 from gossip.transfer.transfer import Fragments
 
 PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
@@ -38,7 +38,7 @@ class LoopSteps(ABC):
 
     replica: Replica
     whole: WholeModel  # reads and writes the whole model, for example when a peer downloads it
-    store_thread: WorkerThread  # the thread on which exchanges access the parameter store
+    load_thread: WorkerThread  # the thread that loads a downloaded model into the store
 
     def __init__(self, steps: int, clock: Callable[[], float]) -> None:
         self.lock = threading.RLock()
@@ -59,6 +59,7 @@ class LoopSteps(ABC):
         self.step_s = self.longest_gap_s = 0.0  # moving average and maximum of the time between steps
         self.syncs = 0  # completed syncs with a copy of the model
         self.sync_s = 0.0  # moving average of the loop's time for one whole sync
+        self.exchange_cpu = ExchangeCpu(is_store_thread_training=False)
 
         self.clock = clock
         self._stepped_at_s = clock()
@@ -86,7 +87,7 @@ class LoopSteps(ABC):
     @property
     def budget(self) -> float:
         """The share of the loop's time that syncs may take."""
-        return time_budget(1.0 if self.scales_rate else self.replica.policy.controls.heterogeneity)
+        return time_budget(self.replica.policy.controls.heterogeneity, self.scales_rate, self.replica.store.is_streamed)
 
     @abstractmethod
     def on_step(self) -> None:
@@ -109,7 +110,10 @@ class LoopSteps(ABC):
         """Apply the update rule on the trainer's thread, unless the user's thread does so."""
 
     def on_download(self) -> None:  # noqa: B027
-        """Prepare for the store to receive the swarm's model. Called on the store's thread, with the lock."""
+        """Prepare for the store to receive the swarm's model. Called on `load_thread`, with the lock."""
+
+    def after_download(self) -> None:  # noqa: B027
+        """Like `on_download`, once the store has that model."""
 
     def leave(self, is_consistent: bool) -> None:  # noqa: B027
         """Record that the loop has ended. `is_consistent` means that no step was interrupted, so a sync is safe."""
@@ -166,13 +170,18 @@ class LoopSteps(ABC):
             return
         if timeout_s:
             self._job_posted.clear()
-            if not self._jobs:
+            if not self._has_work:
                 self._job_posted.wait(timeout_s)
         if (job_count := len(self._jobs)) and may_run_jobs():
             with self.lock:
                 self._before_jobs()
                 for _ in range(job_count):
                     self._do_next_job()
+        self._after_jobs(may_run_jobs)
+
+    @property
+    def _has_work(self) -> bool:
+        return bool(self._jobs)
 
     def _do_next_job(self) -> None:
         """Run one job, and requeue it if interrupted.
@@ -189,3 +198,6 @@ class LoopSteps(ABC):
 
     def _before_jobs(self) -> None:  # noqa: B027
         """Hook for subclasses: prepare the tensors for the jobs that are about to access them."""
+
+    def _after_jobs(self, may_touch_tensors: Callable[[], bool]) -> None:  # noqa: B027
+        """Hook for subclasses: do the work that needs no lock."""

@@ -28,7 +28,7 @@ from gossip.models.interface import Evaluation
 from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.exchanging.pacing import REPORT_S
 from gossip.protocol.interface import events as ev
-from gossip.training.interface import ExchangeCpu, TrainerState, WorkerThread, steps_done
+from gossip.training.interface import TrainerState, WorkerThread, steps_done
 from gossip.transfer.differences import Differences, starting_weights
 from gossip.transfer.mean import Mean, Means
 from gossip.transfer.transfer import Fragments, ModelTransfer
@@ -76,8 +76,8 @@ class LoopTrainer:
         self.holds_final_model = False  # until the loop makes another step
         self._held_still: ExitStack | None = None  # keeps a streamed model readable from the end of the run on
         self.lock = self.sync.lock
-        self.store_thread = self.sync.store_thread
-        self.exchange_cpu = ExchangeCpu(is_store_thread_training=self.store_thread is WorkerThread.LOOP)
+        self.load_thread = self.sync.load_thread
+        self.exchange_cpu = self.sync.exchange_cpu
         # The interface's callback for work between steps. It is never called, because the user's thread makes the
         # steps.
         self.serve_exchanges: Callable[[], None] = lambda: None
@@ -129,9 +129,10 @@ class LoopTrainer:
             return self.transfer.compare_donors(donors, evaluate_loss, read_local)
 
     def accept_download(self) -> None:
-        """Load the downloaded model, on the store's thread. A copied model receives it at its next sync."""
+        """Load the downloaded model, on `load_thread`. A copied model receives it at its next sync."""
         self.sync.on_download()
         self.transfer.accept(self.sync.whole.read if self.model.is_streamed else None)
+        self.sync.after_download()
 
     def holding_mean(self, node: NodeHandle, within_s: float) -> AbstractContextManager[MeanCounts]:
         """See `LoopMember.mean`."""

@@ -23,7 +23,7 @@ from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.loop.mirror import Mirror
 from gossip.loop.user_model import UserModel
-from gossip.mixing.device_model import DeviceModel
+from gossip.mixing.device_model import DeviceModel, read_now
 from gossip.transfer.files import Read, Snapshot
 from gossip.transfer.transfer import Fragments, assemble_into, rows_reader
 
@@ -183,7 +183,7 @@ class StreamedModel(WholeModel):
         self._requested_at = self._failed_at = -math.inf
 
     def read(self, blocks: Blocks) -> Vector:
-        return self._device.read([blocks])[0]
+        return read_now(self._device, blocks)
 
     def write(self, fragments: Fragments) -> None:
         self._device.check()

@@ -22,9 +22,10 @@ from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
 from gossip.mixing.frozen import Frozen
+from gossip.mixing.pipeline import Copy
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
-from gossip.mixing.store import Moments, ParameterStore, is_finite
+from gossip.mixing.store import Estimate, Moments, ParameterStore, is_finite
 from gossip.rule import Layout
 from gossip.rule.low_rank import LOW_RANK_PARAMETERS_MAX
 
@@ -130,10 +131,10 @@ class ArrayStore(ParameterStore):
     def coder(self, codec: Codec, seed: int) -> Coder:
         return codec.coder(self.ref, seed)
 
-    def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
+    def survey(self, coder: Coder, drift: Vector, offered: int, estimate: Estimate | None = None) -> slice:
         """Measure the drift of the next SURVEYED_MAX blocks, or of all blocks if the coder needs a full survey.
 
-        `offered`, the number of blocks in the next offer, is not needed here.
+        That is cheap, so neither `offered` nor `estimate` is needed here.
 
         Returns the span of the whole model, because an offer may choose any block.
         """
@@ -153,7 +154,9 @@ class ArrayStore(ParameterStore):
         return slice(0, self.blocks)
 
     @contextmanager
-    def open(self, blocks: Blocks, with_moments: bool) -> Iterator[Moments]:
+    def open(
+        self, blocks: Blocks, with_moments: bool, copy: Copy | None = None, keeps_copy: bool = False
+    ) -> Iterator[Moments]:
         with self.frozen.preserving_values(self.x, self.ref):
             yield self.moments if with_moments else None
 

@@ -76,7 +76,8 @@ class Distance(NamedTuple):
     @classmethod
     def of(cls, applied: Applied, is_judged: Mask) -> Distance | None:
         """Measure the distance where `is_judged` is true. Return None if no such block changed or failed to decode."""
-        has_moved = applied.levels.any(1) & is_judged
+        levels = applied.levels
+        has_moved = (levels.view(np.int64) if levels.itemsize == 1 else levels).any(1) & is_judged  # 8 at a time
         has_failed = applied.failed & is_judged
         moved_count = np.count_nonzero(has_moved)
         failed_count = np.count_nonzero(has_failed)

@@ -25,32 +25,41 @@ class Regions:
         self._edges = np.arange(count + 1) * blocks // count
         self._drift = np.zeros(count)  # for each region, the sum of its blocks' drift
         self._weighted_drift = np.zeros(count)  # the same sum, weighted by the root of each block's second moments
+        self._has_squares = np.zeros(count, np.bool_)
         self._last_region = 0
         self._rng = np.random.default_rng(seed)
 
-    def draw(self, surveyed: slice, drift: Vector, squares: Vector) -> slice:
-        """Draw the region for the next offer.
+    def update(self, span: slice, drift: Vector, squares: Vector) -> None:
+        """Add up the regions in which the drift of the blocks in `span` has changed.
 
         Args:
-            surveyed: The blocks whose drift has just been measured.
+            span: The blocks whose drift has just been measured.
             drift: float32[blocks], the squared distance that each block has moved since it was last averaged; -1 if the
                 block is not finite.
-            squares: float32[blocks], the sum of Adam's second moments in each block; 0 if there are none.
-
-        Returns:
-            The span of the region's blocks. If no region has drifted, the first region in `surveyed` is chosen.
+            squares: float32[blocks], the sum of Adam's second moments in each block; 0 where that is unknown.
         """
-        first, last = self._edges.searchsorted([surveyed.start, surveyed.stop - 1], side="right") - 1
-        # Update the sums of the surveyed regions, and of the last drawn region, whose blocks may have been averaged.
-        for region in {self._last_region, *range(first, last + 1)}:
-            span = self._span(region)
-            region_drift = np.maximum(drift[span], 0.0, dtype=np.float64)
+        for region in range(self._region_of(span.start), self._region_of(span.stop - 1) + 1):
+            blocks = self._span(region)
+            region_drift = np.maximum(drift[blocks], 0.0, dtype=np.float64)
+            norms = np.sqrt(np.fmin(np.fmax(squares[blocks], 0.0), np.finfo(np.float32).max))
             self._drift[region] = region_drift.sum()
-            self._weighted_drift[region] = (region_drift * np.sqrt(np.nan_to_num(squares[span]).clip(0))).sum()
-        # Add a little unweighted drift, so that tensors without second moments are chosen too.
-        weights = _normalised(self._weighted_drift) + GRADIENT_WEIGHT_MIN * _normalised(self._drift)
-        self._last_region = self._rng.choice(weights.size, p=_normalised(weights)) if weights.any() else first
+            self._weighted_drift[region] = (region_drift * norms).sum()
+            self._has_squares[region] = norms.any()
+
+    def draw(self, default_block: int, drift: Vector, squares: Vector) -> slice:
+        """Return the span of the region for the next offer; that of `default_block` if none has drifted."""
+        self.update(self._span(self._last_region), drift, squares)  # its blocks may have been averaged
+        # Add some unweighted drift, so that tensors without known second moments are chosen too.
+        plain_weights = np.where(self._has_squares, GRADIENT_WEIGHT_MIN, 1.0) * _normalised(self._drift)
+        weights = _normalised(self._weighted_drift) + plain_weights
+        if weights.any():
+            self._last_region = self._rng.choice(weights.size, p=_normalised(weights))
+        else:
+            self._last_region = self._region_of(default_block)
         return self._span(self._last_region)
+
+    def _region_of(self, block: int) -> int:
+        return int(self._edges.searchsorted(block, side="right")) - 1
 
     def _span(self, region: int) -> slice:
         return slice(int(self._edges[region]), int(self._edges[region + 1]))

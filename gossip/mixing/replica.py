@@ -6,6 +6,9 @@ from left to right:
     offerer     offer, encode_offer ──►                                         ──► decode_answer, apply
     responder                           decode_offer, respond, encode_answer
 
+A node waits for the blocks of a streamed model to be copied (pipeline.py). So it splits `offer` into `choose` and
+`offer_chosen`, and calls `fetch_to_respond` and `fetch_to_apply` ahead of the other two.
+
 The responder moves its blocks half way towards the offered values, and sends that update back as the answer. The
 offerer subtracts the same update exactly once, even if the answer is late. The sum of the two models therefore does not
 change. Before averaging a block, each node applies its outer momentum to the block (rule/outer_momentum.py).
@@ -43,6 +46,7 @@ from gossip.kernels import momentum as momentum_kernels
 from gossip.kernels.blocks import BLOCK, add_to_rows
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.outliers import Distance, rms
+from gossip.mixing.pipeline import Copy, find_blocks
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.projecting import LowRankExchanges
 from gossip.mixing.second_moments import SecondMoments
@@ -57,6 +61,9 @@ from gossip.rule.outer_momentum import OuterMomentum
 
 Part = TypeVar("Part")
 NORM_SAMPLE_SIZE = 4096  # number of parameters that are sampled to estimate the model's magnitude
+# On a fast link, a streamed model's second moments are averaged about once in this many steps. They change slowly, and
+# cost the loop more time than the weights do.
+MOMENTS_PERIOD_STEPS = 60
 
 
 class Outgoing(NamedTuple, Generic[Part]):
@@ -73,10 +80,24 @@ class Incoming(NamedTuple, Generic[Part]):
     projections: Projections | None = None
 
 
+class Choice(NamedTuple):
+    """An offer whose blocks are chosen, but not yet read."""
+
+    exchange_id: int
+    copy: Copy | None  # must be complete before the offer is made
+    with_moments: bool
+    bits: int
+    is_compact: bool
+    with_projections: bool
+    projects_momentum: bool
+
+
 @dataclass(slots=True)
 class _OpenOffer:
-    offered: AnyOfferRecord  # the codec's record of the offer, which is needed to decode and apply the answer
-    step: int  # our step count when the offer was made
+    blocks: Blocks
+    copy: Copy | None  # of a streamed model's blocks. The answer is applied to it too, unless that comes late.
+    offered: AnyOfferRecord | None = None  # the codec's record, which is needed to decode and apply the answer
+    step: int = 0  # our step count when the offer was made
     is_timed_out: bool = False  # the answer has timed out, so the blocks may be offered again
 
 
@@ -115,12 +136,19 @@ class Replica:
         for span in store.statistics:
             self.has_statistics[span.start // BLOCK : -(-span.stop // BLOCK)] = True
         self._download_error: Vector | None = None  # squared rounding error of each block of a download: see `load`
+        self._square_means_credit = 0.0
+        self._has_chosen_by_age = False
         self._seed = np.uint64(seed)
         self._defence_rng = np.random.default_rng(seed)
 
     # -- 1. The offer --------------------------------------------------------------------------------
 
-    def offer(
+    def offer(self, exchange_id: int, fraction: float, **options: Any) -> Outgoing[AnyOffer] | None:
+        """Choose blocks and offer them. See `choose` and `offer_chosen`."""
+        choice = self.choose(exchange_id, fraction, **options)
+        return choice and self.offer_chosen(choice)
+
+    def choose(
         self,
         exchange_id: int,
         fraction: float,
@@ -135,8 +163,9 @@ class Replica:
         is_compact: bool = False,
         with_projections: bool = True,
         projects_momentum: bool = True,
-    ) -> Outgoing[AnyOffer] | None:
-        """Offer the blocks that the rule scores highest, and remember them until the answer comes.
+        by_age: bool = False,
+    ) -> Choice | None:
+        """Choose the blocks that the rule scores highest, and remember them until the answer comes.
 
         Args:
             exchange_id: Names the exchange in later calls.
@@ -155,11 +184,15 @@ class Replica:
             is_compact: Use the codec's form that takes fewer bytes and more CPU time.
             with_projections: Add the low-rank part, if the rule and the store have one.
             projects_momentum: Let the low-rank part cover the momentum too.
+            by_age: Spare a streamed model the measurement of its drift, and prefer the blocks that have waited longest.
 
         Returns:
-            The offer, or None if every block is in flight, frozen or not finite.
+            The choice, or None if every block is in flight, frozen or not finite.
         """
         self.policy.rule_state.budget = budget
+        if by_age and not self._has_chosen_by_age:  # the link has turned out to be fast
+            self._has_chosen_by_age = True
+            self.policy.rule_state.measured.restart_first_window()
         sends_projections = with_projections and self.projecting.is_active
         # Decide how the moments are sent. From here on, `with_moments` means that they are attached to the blocks,
         # rather than to the projections.
@@ -169,44 +202,58 @@ class Replica:
             self.projecting.are_factors_due |= with_moments
             with_moments = False
         elif with_square_means:
-            with_moments = self.policy.controls.second_moments > 0
+            with_moments = self.policy.controls.second_moments > 0 and (not by_age or self._are_square_means_due())
         if sends_projections:
             blocks_max = self._blocks_max_with_projections(bits, with_moments)
             fraction = min(fraction, (blocks_max - 1) / self.store.layout.exchanged)  # - 1: the count is rounded up
         count = min(math.ceil(fraction * self.store.exchanged / BLOCK), self.coder.blocks_max(bits, with_moments))
-        blocks = self._choose(count, skip_in_flight, peer, turn)
+        blocks = self._choose(count, skip_in_flight, peer, turn, by_age)
         if not blocks.size:
             return None
-        with self.store.open(blocks, with_moments) as moments:
-            self._apply_outer_momentum(blocks)
+        self.in_flight[blocks] += 1
+        self._drift[blocks] = 0.0  # so that their region is not drawn again for them
+        copy = self.store.fetch(blocks, with_moments)
+        self._open_offers[exchange_id] = _OpenOffer(blocks, copy)
+        return Choice(exchange_id, copy, with_moments, bits, is_compact, sends_projections, projects_momentum)
+
+    def offer_chosen(self, choice: Choice) -> Outgoing[AnyOffer] | None:
+        """Make an offer. Return None if no chosen block can be offered, or the exchange was given up meanwhile."""
+        exchange_id = choice.exchange_id
+        if (open_offer := self._open_offers.get(exchange_id)) is None or open_offer.is_timed_out:
+            return None
+        blocks = open_offer.blocks
+        offer = None
+        with self.store.open(blocks, choice.with_moments, choice.copy, keeps_copy=True) as moments:
+            self._apply_outer_momentum(blocks, is_own_offer=True)
             # Measure the drift again: the value from `_choose` may be outdated, or only an estimate.
             self.coder.measure(self.store.x, self._drift, blocks)
-            blocks = blocks[self._drift[blocks] >= 0.0]
-            if not blocks.size:
-                return None
-            self._record_drift(blocks)
-            quantised_moments = self._quantise_moments(moments, blocks)
-            offer = self._offer_blocks(blocks, bits, quantised_moments, is_compact)
-        pending_offers = sum(not open_offer.is_timed_out for open_offer in self._open_offers.values())
-        self._open_offers[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
-        self.in_flight[blocks] += 1
+            is_usable = self._drift[blocks] >= (0.0 if self._download_error is None else self._download_error[blocks])
+            self.in_flight[blocks[~is_usable]] -= 1
+            blocks = open_offer.blocks = blocks[is_usable]
+            if blocks.size:
+                self._record_drift(blocks)
+                quantised_moments = self._quantise_moments(moments, blocks)
+                offer = self._offer_blocks(blocks, choice.bits, quantised_moments, choice.is_compact)
+        if offer is None:
+            self.forget(exchange_id)
+            return None
+        open_offer.offered, open_offer.step = offer.offered, self.policy.steps
         self.counts.offers += 1
-        if not sends_projections:
+        if not choice.with_projections:
             return Outgoing(offer)
-        return Outgoing(offer, self.projecting.offer(exchange_id, blocks.size, pending_offers, projects_momentum))
+        other_offers = sum(not other.is_timed_out for other in self._open_offers.values()) - 1
+        return Outgoing(offer, self.projecting.offer(exchange_id, blocks.size, other_offers, choice.projects_momentum))
 
-    def _choose(self, count: int, skip_in_flight: bool, peer: bytes, turn: Turn | None) -> Blocks:
+    def _choose(self, count: int, skip_in_flight: bool, peer: bytes, turn: Turn | None, by_age: bool) -> Blocks:
         """Choose up to `count` blocks. Blocks that no peer can decode come first, to request the peer's values."""
-        span = self.store.survey(self.coder, self._drift, count)
+        span = self.store.survey(self.coder, self._drift, count, self._waiting_time if by_age else None)
         drift = self._drift[span]
-        # Clip at 0. A checkpoint may save `_mixed_at` a few exchanges later than the exchange count, so the difference
-        # can be negative after a restart.
-        ages = np.maximum(self.counts.exchanges - self._mixed_at[span], 0)
         squares = self.store.gradient_squares[span]
         last_partners = self._last_partner_tags[span]
-        candidates = Candidates.of(span, squares, last_partners, count * BLOCK / self.store.exchanged, peer, turn)
+        share = count * BLOCK / self.store.exchanged
+        candidates = Candidates.of(span, squares, last_partners, share, peer, turn, self.store.run_blocks)
         candidates = candidates._replace(has_statistics=self.has_statistics[span])
-        scores = self.policy.scores(drift, ages, candidates)
+        scores = self.policy.scores(drift, self._ages(span), candidates)
         undecodable = self.coder.lost_blocks() - span.start
         scores[undecodable[(undecodable >= 0) & (undecodable < scores.size)]] = np.inf
         is_eligible = drift >= (0.0 if self._download_error is None else self._download_error[span])
@@ -215,6 +262,21 @@ class Replica:
             is_eligible &= self.in_flight[span] == 0
         eligible = is_eligible.nonzero()[0]
         return (eligible[indices_of_highest(scores[eligible], count)] + span.start).astype(np.int32)
+
+    def _ages(self, span: slice) -> NDArray[np.int32]:
+        """Return the number of exchanges since each block was last mixed."""
+        # A checkpoint may save `_mixed_at` a few exchanges later than their count, so clip the difference at 0.
+        return np.maximum(self.counts.exchanges - self._mixed_at[span], 0)
+
+    def _waiting_time(self, span: slice) -> Vector:
+        """Return a stand-in for the drift, which grows with a block's age, and is 0 while it is being offered."""
+        return (self._ages(span).astype(np.float32) + 1) * (self.in_flight[span] == 0)
+
+    def _are_square_means_due(self) -> bool:
+        self._square_means_credit += min(1.0, self.policy.rule_state.measured.current_period / MOMENTS_PERIOD_STEPS)
+        is_due = self._square_means_credit >= 1
+        self._square_means_credit -= is_due
+        return is_due
 
     def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> AnyOffer:
         make_offer = self.coder.compact_offer if is_compact else self.coder.offer
@@ -235,8 +297,17 @@ class Replica:
             raise malformed(f"{offer.blocks.size} blocks with projections: the answer would not fit into a body")
         return Incoming(offer, self.projecting.low_rank.decode_offer(projections))
 
+    def fetch_to_respond(self, offer: Incoming[AnyOffer], with_moments: bool) -> Copy | None:
+        """Request the copy that `respond` needs."""
+        return self.store.fetch(offer.part.blocks, with_moments and offer.part.momentum is not None)
+
     def respond(
-        self, offer: Incoming[AnyOffer], peer: bytes = b"?", crossing: Iterable[int] = (), with_moments: bool = True
+        self,
+        offer: Incoming[AnyOffer],
+        peer: bytes = b"?",
+        crossing: Iterable[int] = (),
+        with_moments: bool = True,
+        copy: Copy | None = None,
     ) -> tuple[Outgoing[AnyAnswer], MixStatistics]:
         """Move half way to a peer's offer, and make the answer that moves the peer by the other half.
 
@@ -249,6 +320,7 @@ class Replica:
             crossing: Ids of the offers that we sent to this peer while its offer was in transit. This exchange leaves
                 their blocks unchanged on both nodes, because the answers to our offers will average them.
             with_moments: Average our moments with the moments in the offer, and put our previous moments in the answer.
+            copy: From `fetch_to_respond`.
 
         Returns:
             The answer, and the statistics of this exchange.
@@ -260,15 +332,11 @@ class Replica:
         peer_projections = offer.projections
         if self.coder.needs_survey:  # the codec needs every block's drift before its first exchange
             self.store.survey(self.coder, self._drift, 0)
-        crossing_blocks = [
-            self._open_offers[exchange_id].offered.blocks
-            for exchange_id in crossing
-            if exchange_id in self._open_offers
-        ]
-        is_left_unchanged = (
-            np.isin(blocks, np.concatenate(crossing_blocks)) if crossing_blocks else np.zeros(blocks.size, np.bool_)
-        )
-        with self.store.open(blocks, with_moments and offer.part.momentum is not None) as moments:
+        is_left_unchanged = np.zeros(blocks.size, np.bool_)
+        for own in filter(None, map(self._open_offers.get, crossing)):
+            if own.blocks[0] <= blocks[-1] and blocks[0] <= own.blocks[-1]:
+                is_left_unchanged |= find_blocks(own.blocks, blocks)[1]
+        with self.store.open(blocks, with_moments and offer.part.momentum is not None, copy) as moments:
             self._apply_outer_momentum(blocks)
             own_projections = None if peer_projections is None else peer_projections.subspace.project(self.store.x)
             answer, stats = self._answer_blocks(offer.part, is_left_unchanged, moments, peer)
@@ -332,6 +400,12 @@ class Replica:
         answer = self.coder.decode_answer(body, self.offered(exchange_id))
         return Incoming(answer, self.projecting.decode_answer(exchange_id, projections) if projections else None)
 
+    def fetch_to_apply(self, exchange_id: int) -> Copy | None:
+        """Return the copy that `apply` needs. It is complete already, unless the offer has timed out."""
+        open_offer = self._open_offers[exchange_id]
+        open_offer.copy = open_offer.copy or self.store.fetch(open_offer.blocks, with_moments=False)
+        return open_offer.copy
+
     def apply(self, exchange_id: int, answer: Incoming[AnyAnswer], peer: bytes = b"?") -> MixStatistics:
         """Complete an exchange that we started with `peer`, by subtracting the update in its answer from our model.
 
@@ -342,12 +416,14 @@ class Replica:
             InvariantError: If the exchange is not open, or the answer belongs to another offer.
         """
         offered = self.offered(exchange_id)
-        is_late = self._open_offers[exchange_id].is_timed_out
+        open_offer = self._open_offers[exchange_id]
+        is_late = open_offer.is_timed_out
         if offered.blocks.size != answer.part.failed.size:
             raise InvariantError(f"an answer for {answer.part.failed.size} blocks to an offer of {offered.blocks.size}")
+        copy, open_offer.copy = open_offer.copy, None
         self.give_up(exchange_id)
         self.policy.rule_state.round_trip = self.policy.steps - self._open_offers.pop(exchange_id).step
-        with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late) as moments:
+        with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late, copy) as moments:
             stats = self._apply_blocks(offered, answer.part, moments, peer)
         self.projecting.apply(exchange_id, answer.projections, stats, peer, is_late)
         if stats.replaced_blocks:
@@ -377,7 +453,7 @@ class Replica:
 
     def offered(self, exchange_id: int) -> AnyOfferRecord:
         """Return the record of an exchange's offer. Raises InvariantError if the exchange is not open."""
-        if (open_offer := self._open_offers.get(exchange_id)) is None:
+        if (open_offer := self._open_offers.get(exchange_id)) is None or open_offer.offered is None:
             raise InvariantError(f"exchange {exchange_id} is not open in the trainer: answered twice, or forgotten")
         return open_offer.offered
 
@@ -385,7 +461,9 @@ class Replica:
         """Mark an offer as timed out, so that its blocks may be offered again. A late answer can still be applied."""
         if (open_offer := self._open_offers.get(exchange_id)) is not None and not open_offer.is_timed_out:
             open_offer.is_timed_out = True
-            self.in_flight[open_offer.offered.blocks] -= 1
+            self.in_flight[open_offer.blocks] -= 1
+            self.store.release(open_offer.copy)
+            open_offer.copy = None
 
     def forget(self, exchange_id: int) -> None:
         """Close an exchange whose answer will never be applied."""
@@ -463,7 +541,7 @@ class Replica:
             self._download_error[mixed] = 0.0
         self.policy.learn(*self.store.restrict_to_rule_sample(update, failed))
 
-    def _apply_outer_momentum(self, blocks: Blocks) -> None:
+    def _apply_outer_momentum(self, blocks: Blocks, is_own_offer: bool = False) -> None:
         """Apply the outer momentum to blocks that are about to be averaged. The change adds to their drift.
 
         Call it inside `store.open`.
@@ -472,12 +550,16 @@ class Replica:
         momentum = self.policy.outer_momentum
         if not momentum:
             self.outer_momentum.forget(blocks)
+            if store.is_streamed:  # the pipeline's buffers need the memory
+                self.outer_momentum.release()
             return
-        blocks = blocks[self.in_flight[blocks] == 0]  # blocks in flight made their outer step when they were offered
+        blocks = blocks[self.in_flight[blocks] == is_own_offer]  # the others made their step with an earlier offer
         rows = store.rows_of(blocks)
         change = self.outer_momentum.step(blocks, store.x.reshape(-1, BLOCK).take(rows, axis=0), momentum)
         store.clear_untrained(blocks, change)
         add_to_rows(store.x, rows, change)
+        if is_own_offer:
+            store.submit(blocks, change)
         self.on_outer_step(blocks, change)
 
     def _quantise_moments(self, moments: Moments, blocks: Blocks) -> BlockMoments | None:

@@ -42,8 +42,9 @@ class SecondMoments(NamedTuple):
     squares: Vector  # the second moments, float32[n * BLOCK], changed in place
     means: Vector | None = None  # the first moments; None if the caller applies the lower bound itself
     lower_bound_factor: float = 0.0  # lower bound on `squares`, as a multiple of means ** 2
-    # If `squares` covers only part of the model: second moments sampled from the whole model, float32[n, BLOCK].
+    # If `squares` covers only part of the model: second moments sampled from the whole model.
     sample: Vector | None = None
+    group_size: int = BLOCK // GROUPS  # 1 if `squares` and `sample` hold only the sum of each group
 
     def encode_group_means(self, blocks: NDArray[np.int32]) -> SquareMeans | None:
         """Encode the square root of each group's mean on a logarithmic scale. Return None before the first step."""
@@ -79,7 +80,7 @@ class SecondMoments(NamedTuple):
         return blocks.size
 
     def _groups(self) -> Vector:
-        return self.squares.reshape(-1, GROUPS, BLOCK // GROUPS)
+        return self.squares.reshape(-1, GROUPS, self.group_size)
 
     def apply_lower_bound(self, span: slice) -> None:
         """Raise the second moments in `span` to their lower bound, if the first moments are available."""
@@ -88,10 +89,11 @@ class SecondMoments(NamedTuple):
 
     def _mean_and_max(self) -> tuple[float, float]:
         """Estimate the mean and the maximum of the second moments. Return zeros if they are unset or not finite."""
-        rows = self.squares.reshape(-1, BLOCK)
+        rows = self.squares.reshape(-1, GROUPS * self.group_size)
         sample = rows[:: 1 + len(rows) // SAMPLED_BLOCKS_MAX] if self.sample is None else self.sample
         model_mean = float(sample.mean(dtype=np.float64))
-        return (model_mean, float(sample.max())) if 1e-37 < model_mean < 1e37 else (0.0, 0.0)
+        largest = sample.max() if self.sample is None else max(sample.max(), rows.max())
+        return (model_mean, float(largest)) if 1e-37 < model_mean < 1e37 else (0.0, 0.0)
 
 
 def _group_means(groups: Vector) -> NDArray[np.float64]:

@@ -1,17 +1,18 @@
 """The interface through which a node reads and writes its parameters while it averages them with peers.
 
     ArrayStore     the whole model as a NumPy vector, which its trainer changes in place
-    DeviceStore    a large model that stays in the user's tensors; only one message's blocks are copied out at a time
+    DeviceStore    a large model that stays in the user's tensors; the blocks of each message are copied out
 
-The caller first *opens* the blocks that it needs. Both stores then present these blocks as rows of the float32 vectors
-`x` and `ref`, so the same kernels work on either store. A store only provides access: `Replica` makes all decisions.
+The caller *fetches* the blocks that it needs, and then *opens* them. Both stores then present these blocks as rows of
+the float32 vectors `x` and `ref`, so the same kernels work on either store. A store only provides access: `Replica`
+makes all decisions.
 """
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -19,17 +20,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.interface import Blocks, Codec, Coder, Mask, Vector
+from gossip.mixing.pipeline import Copy
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.update import Update
 from gossip.rule import Layout
 
 Moments = NDArray[np.float32] | SecondMoments | None  # optimizer state that exchanges average; laid out like x
+Estimate = Callable[[slice], Vector]  # returns a stand-in for the drift of some blocks
 
 
 class ParameterStore(ABC):
     """One member's model, in blocks of 256 values. One thread at a time may call it."""
 
+    is_streamed = False  # whether `fetch` returns copies, for which the caller has to wait
+    run_blocks = 1  # how many consecutive blocks should preferably be exchanged together
     blocks: int  # number of blocks in the model
     exchanged: int  # number of values in the blocks that are not frozen
     frozen_blocks: Mask  # bool[blocks]: the blocks that are not trained, and so are never sent in an offer
@@ -49,24 +54,41 @@ class ParameterStore(ABC):
         """Create the coder, which encodes and decodes exchanges on this store's `x` and `ref`. Called once."""
 
     @abstractmethod
-    def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
+    def survey(self, coder: Coder, drift: Vector, offered: int, estimate: Estimate | None = None) -> slice:
         """Measure the drift of some blocks, and update the coder's quantisation ranges.
 
         Args:
             coder: The coder that `coder()` returned.
             drift: float32[blocks], |x - ref|^2 or -1 if that is not finite. Measured blocks are overwritten.
             offered: How many blocks the next offer will hold; 0 if the call prepares an answer to a peer's offer.
+            estimate: Given if bytes are so plentiful that a store need not pay for measurements.
 
         Returns:
             The range of blocks from which the next offer's blocks may be chosen.
         """
 
-    @abstractmethod
-    def open(self, blocks: Blocks, with_moments: bool) -> AbstractContextManager[Moments]:
-        """Return a context in which `x` and `ref` hold these blocks. Changes to them are written back on exit.
+    def fetch(self, blocks: Blocks, with_moments: bool) -> Copy | None:
+        """Request a copy of these blocks for `open`, or return None if they are at hand."""
+        return None
 
-        The context yields the blocks' moments if `with_moments` is true and exchanges may average any, otherwise None.
+    def release(self, copy: Copy | None) -> None:  # noqa: B027
+        """Give back a copy that will not be opened again."""
+
+    @abstractmethod
+    def open(
+        self, blocks: Blocks, with_moments: bool, copy: Copy | None = None, keeps_copy: bool = False
+    ) -> AbstractContextManager[Moments]:
+        """Return a context in which `x` and `ref` hold these blocks. Changes to them reach the model after its exit.
+
+        Args:
+            blocks: The blocks to open.
+            with_moments: Whether the context should yield their moments, if exchanges may average any, instead of None.
+            copy: From `fetch`, and complete. It may hold further blocks.
+            keeps_copy: Whether the copy will be opened again. Changes to x then count only if passed to `submit`.
         """
+
+    def submit(self, blocks: Blocks, change: Vector) -> None:  # noqa: B027
+        """Pass on a change, float32[n, BLOCK], that was made to x while a copy was open with `keeps_copy`."""
 
     def rows_of(self, blocks: Blocks) -> Blocks:
         """Return the row indices of these open blocks in `x`, `ref` and the moments."""

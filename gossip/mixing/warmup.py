@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from gossip.kernels import mirroring
+from gossip.codec.difference import decode_difference, encode_difference
+from gossip.kernels import copies, mirroring
 from gossip.kernels.blocks import BLOCK, add_to_rows
 from gossip.kernels.compiling import on_first_compilation
 from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
@@ -29,6 +30,15 @@ def _run_kernels() -> None:
     low_rank.warm_up()
     ones = np.ones(BLOCK, np.float32)
     mirroring.sync(*np.zeros((3, 1), np.float32))
+    sketch = np.zeros((1, BLOCK // copies.GROUP), np.float32)
+    arguments = ones[None].copy(), np.zeros(1, np.int32), sketch, ones, ones.copy(), ones.copy()
+    copies.open_blocks(*arguments, np.empty(1, np.float32))
+    copies.close_blocks(*arguments, np.empty(1, np.int32))
+    for kernel in copies.read_tensor, copies.add_to_tensor:
+        kernel(ones.copy(), 0, np.zeros(1, np.int32), ones[None].copy())
+    copies.scale_squares(ones.copy(), ones, 0, np.zeros(1, np.int32), sketch, sketch, np.float32(0))
+    copies.sketch_blocks(ones[None], ones, sketch)
+    decode_difference(encode_difference(ones[None], 1, False).body, 1)
     trust = Trust(TrustConfig())
     trust.on_gradient(ones, 1.0)
     outer_momentum = OuterMomentum(1)

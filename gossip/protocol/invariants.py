@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gossip.errors import InvariantError
 from gossip.protocol.connections.room import LINKS_HARD_MAX
-from gossip.protocol.exchanging.exchange import ANSWERING_MAX, LATE_MAX, OPEN_MAX
+from gossip.protocol.exchanging.exchange import LATE_MAX
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX
 from gossip.protocol.members.probes import PROBES_MAX
 from gossip.protocol.newcomers.donating import JOINERS_MAX, SERVING_DIFFERENCES_MAX
@@ -31,9 +31,9 @@ def check(node: Node) -> None:
         "the member table is bounded": len(node.membership.members) <= MEMBERS_KNOWN_MAX,
         "links are bounded": len(node.links.up) <= LINKS_HARD_MAX,
         "probes are bounded": node.membership.probes <= PROBES_MAX,
-        "open exchanges are bounded": counts.open <= OPEN_MAX,
-        "late exchanges are bounded": counts.late <= LATE_MAX + OPEN_MAX,
-        "offers being answered are bounded": counts.answering <= ANSWERING_MAX,
+        "open exchanges are bounded": counts.open <= node.exchanges.open_max,
+        "late exchanges are bounded": counts.late <= LATE_MAX + node.exchanges.open_max,
+        "offers being answered are bounded": counts.answering <= node.exchanges.answering_max,
         "fragments being served are bounded": len(node.donor.serving) <= SERVING_DIFFERENCES_MAX,
         "stored owner commands are bounded": len(commands) <= max_stored_commands,
         "joiners served at once are bounded": len(node.donor.joiners) <= JOINERS_MAX,

@@ -22,7 +22,7 @@ from gossip.protocol.ending.early_stopping import CommonEvaluation
 from gossip.protocol.ending.ending import Ending
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.data_weight import Claim, size_code
-from gossip.protocol.exchanging.exchange import Exchanges
+from gossip.protocol.exchanging.exchange import ANSWERING_MAX, Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACING_INPUTS, Pacing
 from gossip.protocol.exchanging.partners import Partners
@@ -81,9 +81,15 @@ class Node:
         self.partners = Partners(self.membership, rng)
         thresholds = settings.thresholds
         self.exchanges = Exchanges(
-            settings.incarnation, rng.getrandbits(31), settings.bits, settings.key, thresholds.deadlines
+            settings.incarnation,
+            rng.getrandbits(31),
+            settings.bits,
+            settings.key,
+            thresholds.deadlines,
+            settings.is_streamed,
         )
-        self.credit = OfferCredit(self.membership, thresholds.credit)  # rate-limits each peer's offers
+        burst = thresholds.credit.burst * self.exchanges.answering_max / ANSWERING_MAX
+        self.credit = OfferCredit(self.membership, replace(thresholds.credit, burst=burst))  # limits each peer's offers
         self.rate_scale = RateScale(self._data_claims, settings)
         self.pacing = Pacing(self.exchanges, settings)
         self.slow_link = SlowLinkWatch(settings.parameters)
@@ -200,7 +206,12 @@ class Node:
         self.pacing.on_effects(effects, now)
         if self.ending.is_active and self.phase != Phase.DONE:
             effects += self.lifecycle.advance_ending(now)
-        return effects + self._exchange_if_due(now) if self.pacing.wants_exchange else effects
+        effects = self.pacing.spreading.filter(effects, now, self.lifecycle.phase == Phase.TRAINING)
+        while self.pacing.wants_exchange and (begun := self._exchange_if_due(now)):
+            effects = effects + begun
+            if not self.settings.is_streamed:  # others start one exchange for each input, which spreads them out
+                break
+        return effects
 
     def start(self, now: float) -> list[ev.Effect]:
         """Returns the initial effects: start training immediately, or dial the members through which to join."""
@@ -224,6 +235,7 @@ class Node:
             self.keys.next_deadline(),
             self.chunks.next_deadline(),
             self.shared.next_deadline(),
+            self.pacing.spreading.next_deadline(),
             self.pacing.next_deadline() if phase == Phase.TRAINING else math.inf,
         )
 
@@ -456,23 +468,21 @@ class Node:
 
     def _offer(self, peer: bytes, now: float) -> list[ev.Effect]:
         pacing = self.pacing
-        pace = pacing.decision
+        pace = pacing.current
         has_same_optimizer = self._has_same_optimizer(peer)
-        share = pacing.share_to_offer(peer)
-        projects_momentum = self.settings.average_momentum != "off" and not pace.with_momentum
-        sends_projections = share < 1.0 or projects_momentum
         return self.exchanges.begin(
             peer,
-            share,
+            pacing.share_to_offer(peer),
             pacing.every_s,
             now,
-            with_momentum=has_same_optimizer and pacing.sends_optimizer_state(self.lifecycle.last_report),
-            slots=pacing.slots,
-            with_projections=sends_projections and not pacing.is_measuring_link,
-            projects_momentum=projects_momentum,
-            with_square_means=has_same_optimizer and pacing.shares_second_moments,
+            slots=pace.slots,
+            with_momentum=has_same_optimizer and pacing.sends_optimizer_state(),
+            with_square_means=has_same_optimizer and pace.second_moments > 0,
+            with_projections=pace.with_projections,
+            projects_momentum=pace.projects_momentum,
             is_compact=pace.is_compact,
-            budget=pacing.budget,
+            by_age=pace.by_age,
+            budget=pace.budget,
             turn=self.partners.turn_of(peer, self.links.up),
         )
 

@@ -53,6 +53,7 @@ class Candidates(NamedTuple):
         share: float,
         peer: bytes,
         turn: Turn | None,
+        run: int = 1,
     ) -> Candidates:
         """Describe the blocks from which an offer is chosen.
 
@@ -63,15 +64,16 @@ class Candidates(NamedTuple):
             share: The share of the model that the offer will hold.
             peer: The partner's key.
             turn: The partner's position in the cycle of partners; None if there is no cycle.
+            run: How many consecutive blocks have the same turn.
         """
         is_same_peer = last_partners == peer_tag(peer)
         if turn is None:
             return cls(squares, is_same_peer, np.ones(last_partners.size, np.bool_))
-        pair_index, parity = np.divmod(np.arange(span.start, span.stop, dtype=np.int32), 2)
+        pair_index, parity = np.divmod(np.arange(span.start, span.stop, dtype=np.int32) // run, 2)
         next_positions = pair_index % len(turn.cycle)  # for blocks whose last partner is not in the cycle
         for position, key in enumerate(turn.cycle):
             next_positions[last_partners == peer_tag(key)] = (position + 1) % len(turn.cycle)
-        # Each side offers every second block. Otherwise both would often send the same block at the same time.
+        # Each side offers every second run. Otherwise both would often send the same block at the same time.
         is_turn = (next_positions == turn.peer_index) & (parity == turn.is_first)
         # A large offer would take nearly all blocks for which `is_turn` is true, whatever their drift. So the larger
         # the offer, the higher the weight of the other blocks, which lets those with a large drift be chosen instead.

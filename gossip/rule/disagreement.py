@@ -97,6 +97,11 @@ class Disagreement:
         is_extrapolated = period < self._period == math.inf
         return max(1, self._steps) * self._exchanged_blocks / self._mixed_blocks if is_extrapolated else period
 
+    def restart_first_window(self) -> None:
+        """Leave the steps so far out of the first period, because exchanges have only now reached their pace."""
+        if self._period == math.inf:
+            self._steps = self._idle_steps = 0
+
     def sample(self, x: Floats) -> Floats:
         """Return the tracked values of x, float32[blocks, BLOCK], that are trained, as a new flat array."""
         return x[:, self._sampled_columns][self._trained_mask]

@@ -77,3 +77,9 @@ class OuterMomentum:
     def forget(self, blocks: Blocks | slice = slice(None)) -> None:
         """Drop the anchors of blocks that were replaced, or averaged without momentum."""
         self._scales[blocks] = 0.0
+
+    def release(self) -> None:
+        """Drop all anchors, and free their memory."""
+        if self._levels.size:
+            self.forget()
+            self._levels = np.zeros((0, BLOCK), np.int16)

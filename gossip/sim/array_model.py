@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable
 
 import numpy as np
 
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.device_model import count_sketch
+from gossip.kernels.copies import GROUP
+from gossip.mixing.device_model import Fence, Quantity
 
 
 class ArrayModel:
@@ -17,40 +18,57 @@ class ArrayModel:
     Args:
         x: The parameters, all trainable. The size is a multiple of BLOCK.
         squares: Adam's second moments, with the shape of `x`; None for other optimizers.
+        is_asynchronous: Whether copies hold NaN until after the next `check`, which begins each turn of the pipeline.
+            They then arrive a step late, as from a GPU.
     """
 
     resolution = float(np.finfo(np.float32).eps)
     is_bfloat16 = False
 
-    def __init__(self, x: Vector, squares: Vector | None = None) -> None:
+    def __init__(self, x: Vector, squares: Vector | None = None, is_asynchronous: bool = False) -> None:
         self._x = x.reshape(-1, BLOCK)
         self._squares = (np.zeros_like(x) if squares is None else squares).reshape(-1, BLOCK)
         self.blocks = self.trained_blocks = len(self._x)
         self.has_second_moments = squares is not None
+        self._is_asynchronous = is_asynchronous
+        self._checks = 0
+        self._copies: list[Callable[[], None]] = []  # complete the reads since the last fence
 
     def begin(self, seed: int) -> None:
         """Do nothing: float32 values need no stochastic rounding, so the seed is unused."""
 
     def check(self) -> None:
-        """Do nothing: the vector cannot be replaced, so there is nothing to check."""
+        self._checks += 1
 
     def wait(self) -> None:
         """Return immediately: NumPy operations are synchronous."""
 
-    def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
-        """Return a count sketch of each block in the range, and optionally the sum of the block's second moments."""
-        sketches = count_sketch(self._x[first:end])
-        return np.column_stack([sketches, self._squares[first:end].sum(1)]) if with_squares else sketches
+    def buffer(self, size: int) -> Vector:
+        return np.empty(size, np.float32)
 
-    def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
-        """Return the parameters for each index array in `values`, then the second moments for those in `squares`."""
-        return [*(self._x[blocks] for blocks in values), *(self._squares[blocks] for blocks in squares)]
+    def start_read(self, blocks: Blocks, quantity: Quantity, out: Vector) -> None:
+        result = quantity.of((self._squares if quantity is Quantity.SQUARES else self._x)[blocks])
+        out[:] = np.nan
+        self._copies.append(lambda: np.copyto(out, result))
+
+    def fence(self) -> Fence:
+        copies, self._copies = self._copies, []
+        checks = self._checks
+
+        def is_passed(blocking: bool) -> bool:
+            if self._is_asynchronous and not blocking and self._checks == checks:
+                return False
+            while copies:
+                copies.pop()()
+            return True
+
+        return is_passed
 
     def add(self, blocks: Blocks, change: Vector) -> None:
         self._x[blocks] += change
 
-    def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
-        self._squares[blocks] = np.maximum(self._squares[blocks] + change, 0.0)
+    def scale_squares(self, blocks: Blocks, factors: Vector, offsets: Vector) -> None:
+        self._squares[blocks] = self._squares[blocks] * factors.repeat(GROUP, 1) + offsets.repeat(GROUP, 1)
 
     def write(self, blocks: Blocks, values: Vector) -> None:
         self._x[blocks] = values

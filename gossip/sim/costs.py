@@ -23,6 +23,8 @@ COMPACT_S_PER_PARAMETER = 15e-9  # further cost of a compact exchange, for each 
 # Fixed and per-parameter cost of syncing a user's model with its copy (analysis/bench/loop_exchange_cost.py).
 SYNC_OVERHEAD_S = 2e-4
 SYNC_S_PER_PARAMETER = 1.7e-9
+# The loop's time for copying one value out of a streamed model, or adding one to it (analysis/bench/gpu_pace.py).
+STREAMING_S_PER_PARAMETER = 0.6e-9
 
 
 def modelled_step_s(experiment: Experiment, parameters: int) -> float:

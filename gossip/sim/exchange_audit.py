@@ -7,11 +7,14 @@ The *offerer* and the *responder* see only each other's messages, but this audit
 - if the offerer rejects a part of its update as harmful, each coordinate either cancels or is unchanged;
 - the offerer moves without the responder only if the responder has rated the offerer's model as worse;
 - the responder moves without the offerer only in blocks that it has downloaded at low precision and not yet averaged;
-- a decodable block moves towards the offered values, never away from them.
+- a decodable block moves towards the offered values, never away from them;
+- what the exchanges of a streamed model change in their copies reaches that model exactly once.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -22,6 +25,8 @@ from numpy.typing import NDArray
 from gossip.codec.interface import Blocks, Vector
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.device_store import DeviceStore
+from gossip.mixing.pipeline import Copy
 from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
 from gossip.training.effect_stages import EffectStages, Stage
@@ -139,6 +144,47 @@ def _tolerance(x: NDArray[np.float32]) -> float:
     return RELATIVE_TOLERANCE * (1 + float(np.abs(x).max()))
 
 
+class _OpenedBlocks:
+    """Watches a streamed model `x`, whose exchanges work on copies, and checks that their changes reach it.
+
+    Attributes:
+        before: The copy that was opened last, as a whole model with 0 in all other blocks.
+        after: The same once it was closed.
+    """
+
+    def __init__(self, store: DeviceStore, x: Vector) -> None:
+        self.before, self.after, self._pending = np.zeros((3, x.size), np.float32)
+        self._store = store
+        self._x = x
+        self._open, self._advance, self._discard = store.open, store.pipeline.advance, store.pipeline.discard
+        vars(store).update(open=self._open_watched)
+        vars(store.pipeline).update(advance=self._advance_checked, discard=self._discard_pending)
+
+    @contextmanager
+    def _open_watched(self, blocks: Blocks, with_moments: bool, copy: Copy, keeps_copy: bool = False) -> Iterator[Any]:
+        rows = self._store.x.reshape(-1, BLOCK)[: copy.blocks.size]
+        self.before[:] = self.after[:] = 0.0
+        with self._open(blocks, with_moments, copy, keeps_copy) as moments:
+            self.before.reshape(-1, BLOCK)[copy.blocks] = rows
+            yield moments
+            self.after.reshape(-1, BLOCK)[copy.blocks] = rows
+        if not copy.is_outdated:
+            self._pending += self.after - self.before
+
+    def _advance_checked(self, blocking: bool = False) -> None:
+        before = self._x.copy()
+        self._advance(blocking)
+        error = np.abs(self._x - before - self._pending * self._store.pipeline.accepts_changes).max()
+        require(
+            error <= _tolerance(before), "the pipeline must add each change once, to preserve the sum of the models"
+        )
+        self._pending[:] = 0.0
+
+    def _discard_pending(self) -> None:
+        self._pending[:] = 0.0
+        self._discard()
+
+
 class AuditedStages(EffectStages):
     """Wraps the stages in which one node carries out an exchange, and reports each exchange to the audit.
 
@@ -153,51 +199,42 @@ class AuditedStages(EffectStages):
         self._x = x
         self._outer_steps: list[tuple[Blocks, Vector]] = []  # outer momentum steps made in the current stage
         self._replica.on_outer_step = lambda *step: self._outer_steps.append(step)
+        store = self._replica.store
+        self._opened = _OpenedBlocks(store, x) if isinstance(store, DeviceStore) else None
 
     def chain(self, effect: ev.Effect) -> list[Stage]:
         stages = super().chain(effect)
         if not isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             return stages
-        return [
-            stage
-            if stage.where is WorkerThread.CODEC
-            else stage._replace(work=partial(self._run_audited, effect, stage))
-            for stage in stages
-        ]
+        last = max(index for index, stage in enumerate(stages) if stage.where is WorkerThread.TRAINER)
+        stages[last] = stages[last]._replace(work=partial(self._run_audited, effect, stages[last]))
+        return stages
 
     def _run_audited(self, effect: ev.PickBlocks | ev.Respond | ev.Apply, stage: Stage, value: Any) -> Any:
         audit = self._audit
         replica = self._replica
-        before = self._x.copy()
+        before, after = self._x.copy(), self._x
         counts = replace(replica.counts)
         partial_answers_before = replica.answers_not_fully_applied
         undecodable_blocks = replica.coder.lost_blocks()
-        if isinstance(effect, ev.PickBlocks):
-            value = stage.work(value)
-            offered_model = self._after_outer_step(before)
-            if value is not None:
-                audit.on_offer((self._name, effect.exchange_id), offered_model)
-            return value
-        peer = audit.names[effect.peer]
-        exchange_id = effect.header.number
-        if isinstance(effect, ev.Apply):
-            value = stage.work(value)
-            audit.on_apply(
-                (self._name, exchange_id),
-                peer,
-                before,
-                self._x,
-                undecodable_blocks,
-                replica.answers_not_fully_applied > partial_answers_before,
-            )
-            return value
-        if replica.policy.should_send_full_update(effect.peer):
-            audit.one_sided.add((peer, exchange_id))
-        audit.coarse_blocks_by_exchange[peer, exchange_id] = replica.coarse_blocks()
+        if isinstance(effect, ev.Respond):
+            exchange = audit.names[effect.peer], effect.header.number
+            if replica.policy.should_send_full_update(effect.peer):
+                audit.one_sided.add(exchange)
+            audit.coarse_blocks_by_exchange[exchange] = replica.coarse_blocks()
         value = stage.work(value)
+        if self._opened is not None:
+            before, after = self._opened.before.copy(), self._opened.after
         before = self._after_outer_step(before)
-        if replica.counts.answers > counts.answers:
-            audit.on_answer((peer, exchange_id), self._name, before, self._x)
+        if isinstance(effect, ev.Apply):
+            is_partial = replica.answers_not_fully_applied > partial_answers_before
+            peer = audit.names[effect.peer]
+            audit.on_apply((self._name, effect.header.number), peer, before, after, undecodable_blocks, is_partial)
+        elif isinstance(effect, ev.PickBlocks):
+            if value is not None:
+                audit.on_offer((self._name, effect.exchange_id), before)
+        elif replica.counts.answers > counts.answers:
+            audit.on_answer(exchange, self._name, before, after)
         return value
 
     def _after_outer_step(self, x: NDArray[np.float32]) -> NDArray[np.float32]:

@@ -34,7 +34,6 @@ from gossip.mixing.config import PolicyConfig
 from gossip.mixing.replica import Replica
 from gossip.mixing.statistics import MixStatistics
 from gossip.mixing.store import ParameterStore
-from gossip.protocol.interface.events import Turn
 from gossip.rule.low_rank import LowRank, Projections
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
@@ -62,9 +61,9 @@ class RandomWeights(Replica):
             np.float32
         )
 
-    def _choose(self, count: int, skip_in_flight: bool, peer: bytes, turn: Turn | None) -> Blocks:
+    def _choose(self, *args: Any) -> Blocks:
         self.store.x[:] = self._random_weights
-        return super()._choose(count, skip_in_flight, peer, turn)
+        return super()._choose(*args)
 
     def _answer_blocks(self, *args: Any) -> tuple[AnyAnswer, MixStatistics]:
         self.store.x[:] = self._random_weights

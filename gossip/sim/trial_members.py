@@ -67,7 +67,7 @@ class ArrayLoop:
             tensors=ArrayTensors(self.x),
             second_moments=None if is_streamed else ArrayTensors(self._second_moments),
             loss=self._loss,
-            device=ArrayModel(self.x, self._second_moments) if is_streamed else None,
+            device=ArrayModel(self.x, self._second_moments, is_asynchronous=number % 2 == 1) if is_streamed else None,
             differences=kind is not Kind.SMALL,
         )
         self.loop = UserLoop(model, self._hook, self._step, lambda: Score(self._loss()))

@@ -1,9 +1,8 @@
 """Runs users' own training loops in virtual time, with the real `LoopTrainer` and optimizer hooks.
 
-A node normally keeps a copy of the user's model, and averages that copy with its peers in *exchanges*. The loop is
-assumed to leave a core free for them, so only the syncs of the model with the copy delay its steps. Exchanges
-change a streamed model's tensors directly between steps, as in a real run. A node that restarts gets a newly
-initialised model.
+The loop is assumed to leave a core free for exchanges. So its steps are delayed only by the syncs of the model with its
+copy, or by the blocks that it copies out of a streamed model and adds to it. A streamed model's exchanges queue up for
+that one core. A node that restarts gets a newly initialised model.
 """
 
 from __future__ import annotations
@@ -19,11 +18,14 @@ from typing import Any, NamedTuple
 from gossip.codec.fragment import fragment_count
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
+from gossip.loop.device_sync import DeviceSync
 from gossip.loop.means import Waits
+from gossip.loop.steps import PAUSE_POLL_S
 from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.protocol.interface import events as ev
+from gossip.sim.costs import STREAMING_S_PER_PARAMETER, SYNC_OVERHEAD_S
 from gossip.sim.loop_node import SimLoopNode
 from gossip.sim.machine import Machine
 from gossip.sim.swarm import SimSwarm
@@ -158,9 +160,11 @@ class LoopWorkers(StagedWorkers):
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
         self._finish_task: Waits[object] | None = None  # loads the final model, once training has ended
         self._is_finishing = False  # whether that task is running now
+        self._is_doing_jobs = False
         self._calls_without_update = 0
         trainer.sync.is_alone = False
-        trainer.exchange_cpu.contention = float(trainer.model.is_streamed)
+        trainer.exchange_cpu.contention = 0.0
+        self._moved_values = 0  # of a streamed model, as far as they have been charged
 
     def submit(self, effect: ev.Effect) -> None:
         trainer = self.trainer
@@ -191,11 +195,33 @@ class LoopWorkers(StagedWorkers):
         """Run the remaining stages. A stage for the user's thread is deferred until the current step ends."""
         if not stages or stages[0].where is not WorkerThread.LOOP:
             super()._continue(stages, value, duration_s)
+            if self.trainer.model.is_streamed:
+                self._do_jobs_if_waiting()
             return
+        self.trainer.sync.post(partial(super()._continue, stages, value, duration_s))
+        self._do_jobs_if_waiting()
+
+    def _do_jobs_if_waiting(self) -> None:
+        """Do what a loop does while it waits in `join` or in a paused run."""
         sync = self.trainer.sync
-        sync.post(partial(super()._continue, stages, value, duration_s))
-        if not sync.may_step.is_set() and self._finish_task is None:
+        if not (sync.may_step.is_set() or self._finish_task or self._node.has_left or self._is_doing_jobs):
+            self._is_doing_jobs = True
             sync.do_jobs()
+            self._is_doing_jobs = False
+            if isinstance(sync, DeviceSync) and not sync.pipeline.is_idle:
+                self._world.after(PAUSE_POLL_S, self._do_jobs_if_waiting)
+
+    def _answer(self, value: ev.Input, duration_s: float) -> None:
+        if self.trainer.model.is_streamed:  # the tasks of a step arrive together, and take turns
+            duration_s += max(0.0, self._ready_at - self._world.now())
+        super()._answer(value, duration_s)
+
+    def _charge_pipeline(self, sync: DeviceSync) -> None:
+        moved, self._moved_values = sync.pipeline.moved_values - self._moved_values, sync.pipeline.moved_values
+        if moved and self._timing.delays_steps:
+            seconds = SYNC_OVERHEAD_S + STREAMING_S_PER_PARAMETER * moved
+            sync.exchange_cpu.loop_s += seconds
+            self._delay_step(seconds)
 
     def _step(self, generation: int) -> None:
         if generation != self._generation or self._node.has_left:
@@ -207,6 +233,8 @@ class LoopWorkers(StagedWorkers):
         if trainer.sync.syncs > syncs_before:
             trainer.sync.sync_s = self._timing.sync_s  # the virtual clock stands still during a sync
             self._delay_step(self._timing.sync_s)
+        if isinstance(trainer.sync, DeviceSync):
+            self._charge_pipeline(trainer.sync)
         self._compare_scales()
         self._calls_without_update = 0 if trainer.steps > steps_before else self._calls_without_update + 1
         if self._calls_without_update > CALLS_WITHOUT_UPDATE_MAX:
@@ -217,11 +245,7 @@ class LoopWorkers(StagedWorkers):
             self._deliver(ev.TrainingFailed(trainer.steps, math.nan))
             return
         if (report := trainer.poll()) is not None:
-            # Deliver the report after the results of the exchanges that ran during this step.
-            if trainer.model.is_streamed:
-                self._world.after(self._ready_at - self._world.now() + 1e-9, self._report, report)
-            else:
-                self._deliver(report)
+            self._deliver(report)
         duration_s = self._timing.step_s + self._exchange_delay_s
         self._exchange_delay_s = 0.0
         self._world.after(duration_s, self._step, generation)
@@ -230,12 +254,6 @@ class LoopWorkers(StagedWorkers):
         if scales := self._loop.scales():
             self._node.core.membership.set_status(scales=scales)
             self.trainer.policy.suspects = self._node.core.lifecycle.ignored.suspects()
-
-    def _report(self, report: ev.StepsDone) -> None:
-        self._deliver(report)
-        # After a long step, run the work that waits for the user's thread immediately, as `LoopMember.step` does.
-        if self.trainer.sync.has_long_steps and self._finish_task is None:
-            self.trainer.sync.do_jobs()
 
     # -- The end -------------------------------------------------------------------------------------
 

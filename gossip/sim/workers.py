@@ -15,7 +15,7 @@ from gossip.protocol.exchanging.pacing import initial_report_period
 from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
 from gossip.sim.world import World
-from gossip.training.effect_stages import EffectStages, Stage, is_effect_result
+from gossip.training.effect_stages import EffectStages, Later, Stage, is_effect_result
 from gossip.training.interface import NETWORK_CPU_FACTOR, NodeTrainer
 from gossip.training.trainer import Trainer
 
@@ -54,6 +54,10 @@ class StagedWorkers:
             if isinstance(value, ev.CheckpointSaved):  # its wall-clock durations would make the run irreproducible
                 value = replace(value, copy_s=0.0, seconds=duration_s)
             self._answer(value, duration_s)
+        elif isinstance(value, Later):
+            value.copied.add_done_callback(
+                lambda _: self._world.after(0.0, self._continue, stages[1:], value.value, duration_s)
+            )
         else:
             self._continue(stages[1:], value, duration_s)
 

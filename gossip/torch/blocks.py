@@ -1,4 +1,4 @@
-"""Maps blocks of the flattened model to positions in its tensors, and copies arrays to and from their devices.
+"""Reads and writes parts of tensors (mixing/parts.py), and copies arrays to and from their devices.
 
 An upload is a copy from the CPU to a device, and a download is a copy back. The indexing uses only operations that both
 CUDA and MPS support, and that do not make the CPU wait for a result.
@@ -6,7 +6,6 @@ CUDA and MPS support, and that do not make the CPU wait for a result.
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -15,10 +14,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossip.codec.interface import Blocks
 from gossip.kernels.blocks import BLOCK
+from gossip.mixing.parts import Part
 
-PART_BLOCKS_MAX = 1024  # the maximum number of blocks in a `Part`: 1 MB, which fits into a CPU core's cache
 # Wait for the device once this many bytes of uploads are pending. One update from a peer needs at most 40 MB.
 PENDING_BYTES_MAX = 1 << 27
 
@@ -27,14 +25,13 @@ PENDING_BYTES_MAX = 1 << 27
 _pending_uploads: dict[torch.device, list[torch.Tensor]] = {}
 
 
-class Part(NamedTuple):
-    """A selection of one tensor's values. `first` and `end` are row-major indices, whatever the memory format."""
+class DevicePart(NamedTuple):
+    """A `Part` whose `rows` are on its tensor's device."""
 
-    tensor: int  # the tensor's index
+    tensor: int
     first: int
     end: int
-    span_in_blocks: slice  # the values' position within the requested blocks, flattened
-    # The indices of the selected blocks, int64[n], counted from `first`. None selects all values from `first` to `end`.
+    span_in_blocks: slice
     rows: Any = None
 
     def read(self, tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
@@ -81,45 +78,11 @@ class Part(NamedTuple):
         return flat_indices, *reversed(coordinates)
 
 
-def locate_blocks(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.int64]) -> Iterator[Part]:
-    """Yield the parts of the tensors that hold these blocks, in order.
-
-    A part has at most PART_BLOCKS_MAX blocks, and its `rows` are a NumPy array.
-
-    Args:
-        blocks: int32[n], ascending, with n > 0.
-        starts: Where each tensor begins in the vector.
-        ends: Where each tensor ends in the vector.
-    """
-    offsets = blocks.astype(np.int64) * BLOCK
-    for index in range(np.searchsorted(ends, offsets[0], "right"), np.searchsorted(starts, offsets[-1] + BLOCK)):
-        start, end = int(starts[index]), int(ends[index])
-        # blocks[low:high] overlap this tensor, and blocks[full_start:full_end] lie fully inside it.
-        low, full_start, full_end, high = np.searchsorted(
-            offsets, [start - BLOCK + 1, start, end - BLOCK + 1, end]
-        ).tolist()
-        # The first and the last block may lie only partly in this tensor, so such a block becomes a part of its own.
-        edges = (
-            sorted({low, *range(full_start, full_end, PART_BLOCKS_MAX), max(full_start, full_end), high})
-            if start < end
-            else []
-        )
-        for row, row_end in itertools.pairwise(edges):
-            offset = int(offsets[row])
-            stop = int(offsets[row_end - 1]) + BLOCK
-            first = max(start, offset)
-            last = min(end, stop)
-            span_in_blocks = slice(row * BLOCK + first - offset, row_end * BLOCK + last - stop)
-            is_consecutive = stop - offset == (row_end - row) * BLOCK
-            rows = None if is_consecutive else (offsets[row:row_end] - offset) // BLOCK
-            yield Part(index, first - start, last - start, span_in_blocks, rows)
-
-
-def upload_row_indices(device: torch.device, parts: Sequence[Part]) -> list[Part]:
+def upload_row_indices(device: torch.device, parts: Sequence[Part]) -> list[DevicePart]:
     """Return these parts with their `rows` on a device, after at most one upload."""
     rows = [part.rows for part in parts if part.rows is not None]
     uploaded = iter(upload(np.concatenate(rows), device).split([len(indices) for indices in rows]) if rows else ())
-    return [part if part.rows is None else part._replace(rows=next(uploaded)) for part in parts]
+    return [DevicePart(*part[:4], None if part.rows is None else next(uploaded)) for part in parts]
 
 
 def covering_views(array: Any, first: int, end: int, offset: int = 0) -> Iterator[tuple[Any, slice]]:
@@ -155,7 +118,8 @@ def upload(array: NDArray[Any], device: torch.device) -> torch.Tensor:
     if device.type == "cpu":
         return source
     if device.type == "cuda":  # PyTorch does not reuse pinned memory before the copy is complete
-        return pinned_like(source).copy_(source).to(device, non_blocking=True)
+        pinned = torch.empty(source.shape, dtype=source.dtype, device="cpu", pin_memory=True)
+        return pinned.copy_(source).to(device, non_blocking=True)
     if sum(pending.nbytes for pending in _pending_uploads.get(device, ())) > PENDING_BYTES_MAX:
         wait_for(device)
     uploaded = source.to(device, non_blocking=True)
@@ -182,8 +146,3 @@ def wait_for(device: torch.device) -> None:
     elif device.type != "cpu":
         torch.zeros(1, dtype=torch.float32, device=device).cpu()  # a download waits on every backend
     del sources
-
-
-def pinned_like(tensor: torch.Tensor) -> torch.Tensor:
-    """Return an empty tensor in pinned CPU memory, regardless of PyTorch's default device and dtype."""
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)

@@ -177,6 +177,8 @@ class _ModelBuilder:
         adams = find_adam_optimizers(self.optimizers)
         norms = _running_variances(spans)
         uses_streaming = is_streamed(tensors.size, self.rule)
+        # A streamed model leaves quantized moments alone, since they would need a float32 copy.
+        find_moments = functools.partial(adam_moments, adams, with_quantized=False) if adams else None
         used_frozen = [
             tensor
             for name, tensor in self.parameters.items()
@@ -212,7 +214,7 @@ class _ModelBuilder:
             ),
             buffers_start=tensors.starts[len(trained)] if statistics else None,
             is_bfloat16=all(tensor.dtype == torch.bfloat16 for tensor in tensors.all()),
-            device=TorchModel(tensors, len(trained), adams, norms) if uses_streaming else None,
+            device=TorchModel(tensors, len(trained), find_moments, norms) if uses_streaming else None,
             with_layout=self.with_layout,
             first_non_finite_tensor=lambda: self._first_invalid(tensors.all()),
         )

@@ -1,8 +1,8 @@
 """Makes the ranks of a DistributedDataParallel model act as one member of a swarm.
 
 Only the first rank communicates with the swarm's other members, and averages the model with them. At steps that all
-ranks know in advance, it broadcasts the model's tensors and the swarm's attributes. So all ranks end their loops after
-the same step.
+ranks know in advance, it shares the swarm's attributes (rendezvous.py), and broadcasts what has changed in the model
+(rank_updates.py). So all ranks end their loops after the same step.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from gossip.errors import GossipError
 from gossip.loop.member import MEAN_WITHIN_S, Layout
 from gossip.loop.saved_member import SavedMember
 from gossip.loop.scoring import Pooled, checked_score
+from gossip.loop.user_model import UserModel
 from gossip.rule import Rule
 from gossip.torch.decisions import share_scheduler
-from gossip.torch.device import TorchModel
 from gossip.torch.optimizers import Optimizers
 from gossip.torch.parameters import user_model
-from gossip.torch.rendezvous import Rendezvous
+from gossip.torch.rank_updates import Changes, broadcast_changes, take_changes, track_changes
+from gossip.torch.rendezvous import Rendezvous, find_wrapper, without_buffer_broadcasts
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.swarm import Swarm, hook_steps
-from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
 
-# The interval of broadcasts while no steps are made, as in a paused run, so that waiting ranks do not time out.
+# The interval of broadcasts while no steps are made, as in a paused run, which keep the other ranks current.
 IDLE_BROADCAST_EVERY_S = 5.0
 # How long the first rank waits in `mean` for the other ranks, which may never call it. The shorter timeout applies if
 # they did not call it last time.
@@ -44,20 +44,9 @@ TRAINING_ATTRIBUTES = ("scales_rate", "rate_scale", "step_share", "is_non_iid", 
 
 
 def message_device(model: nn.Module, backend: str) -> torch.device | None:
-    """Return the device for broadcasting objects, or None for PyTorch's default.
-
-    With NCCL the default is the current GPU, which is GPU 0 on every rank unless the user has set it.
-    """
+    """Return the device through which tensors in CPU memory have to be broadcast, or None if they need none."""
     device = next(model.parameters()).device
     return device if "nccl" in backend and device.type != "cpu" else None
-
-
-def broadcast_tensor(tensor: torch.Tensor, source_rank: int, group: Any, device: torch.device | None) -> None:
-    """Broadcast in place. NCCL cannot send a CPU tensor, such as a paged moment, so that goes through `device`."""
-    staged = tensor.to(device) if device is not None and tensor.device.type == "cpu" else tensor
-    distributed.broadcast(staged, source_rank, group=group)
-    if staged is not tensor:
-        tensor.copy_(staged)
 
 
 class Ranks:
@@ -91,8 +80,11 @@ class Ranks:
         self._values = values or TrainedValues(model, optimizer)
         self._user_model = user_model(model, optimizer, shared_buffers=shared_buffers, rule=rule, values=self._values)
         self._member: Swarm | None = None
+        self._tracked_model: UserModel | None = None  # the first rank's, whose changes the others get
+        self._wrapper = find_wrapper(model)
         self._steps = 0
         self._broadcast_at = time.perf_counter()
+        self._broadcast_s = 0.0  # how long the last broadcast of tensors took
         self.is_first = self._rank == 0  # only this rank communicates with other members
         self._rendezvous = Rendezvous(group)
         self._joint_mean_timeout_s = JOINT_MEAN_TIMEOUT_S
@@ -121,7 +113,7 @@ class Ranks:
             deadline = time.perf_counter() + IDLE_BROADCAST_EVERY_S
             is_done = all(time.perf_counter() < deadline for _ in waits)
 
-        while not self._broadcast_object(is_done):
+        while not self._rendezvous.share(is_done):
             self._run_and_broadcast(wait_until_next_broadcast)
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
@@ -149,16 +141,19 @@ class Ranks:
                 yield model_count
             return
         with nullcontext(0) if self._member is None else self._member.mean(within_s) as local_count:
-            model_count, layout = self._broadcast_object((local_count, self._new_layout()))
-            self._broadcast_tensors(layout)
-            yield model_count
-        self._broadcast_tensors()
+            self._run_and_broadcast(lambda _: None)
+            yield self._rendezvous.share(local_count)
+        self._run_and_broadcast(lambda _: None)
 
     def score(self, evaluate: Any, samples: int, *, name: str = "score", within_s: float = MEAN_WITHIN_S) -> float:
-        """Like `Swarm.score`. All ranks call this, and the first rank's value counts."""
+        """Like `Swarm.score`. All ranks call this, each with its own samples, or all with the same."""
         with self.mean(within_s) if callable(evaluate) else nullcontext():
             is_final = self._member is not None and self._member._has_final_model
             value = evaluate() if callable(evaluate) else evaluate
+        readings = self._rendezvous.gather(checked_score(value, samples))
+        if len(set(readings)) > 1:
+            samples = sum(count for _, count in readings)
+            value = sum(mean * count for mean, count in readings) / samples
         return self.pool(name, value, samples, within_s if is_final else None).value
 
     def agree_on(self, scheduler: Any) -> None:
@@ -167,14 +162,14 @@ class Ranks:
 
     def pool(self, name: str, value: Any, samples: int, final_within_s: float | None = None) -> Pooled:
         checked_score(value, samples)  # on every rank, so that none waits for one that has failed
-        pooled: Pooled = self._broadcast_object(
+        pooled: Pooled = self._rendezvous.share(
             self._member and self._member.pool(name, value, samples, final_within_s)
         )
         self.scored_members = pooled.members
         return pooled
 
     def agree_on_count(self, name: str, wanted: int | None) -> int:
-        return int(self._broadcast_object(self._member and self._member.agree_on_count(name, wanted)))
+        return int(self._rendezvous.share(self._member and self._member.agree_on_count(name, wanted)))
 
     def vote_to_end(self, reason: str) -> None:
         if self._member is not None:
@@ -204,10 +199,14 @@ class Ranks:
         if exc_type is None:
             self._rendezvous.wait_for_all_ranks("the end of the `with` block")
             self._run_and_broadcast(lambda member: member.__exit__(None, None, None))
-            if self.is_over and self._broadcast_object(self._values.copies.were_updated):
+            if self.is_over and self._rendezvous.share(self._values.copies.were_updated):
                 self._values.copies.on_final_model()
-        elif self._member is not None:
-            self._member.__exit__(exc_type, error, trace)
+            self._rendezvous.wait_until_read()
+        else:
+            self._rendezvous.fail(exc_type.__name__)
+            if self._member is not None:
+                self._member.__exit__(exc_type, error, trace)
+        self._rendezvous.close()
 
     def _run_and_broadcast(self, action: Callable[[Any], None]) -> None:
         """Call `action` with the first rank's Swarm, and broadcast the new state.
@@ -219,62 +218,54 @@ class Ranks:
         started_at = time.perf_counter()
         if self.is_first:
             try:
-                action(self._member)
+                with without_buffer_broadcasts(self._wrapper):  # it may call the user's `loss`
+                    action(self._member)
                 state = self._state(time.perf_counter() - started_at)
             except Exception as error:  # a user's rule may raise anything, and the other ranks must not wait forever
                 state = str(error) if isinstance(error, GossipError) else repr(error)
                 cause = error
-        state = self._broadcast_object(state)
+        state = self._rendezvous.share(state)
         if isinstance(state, str):
+            self._rendezvous.wait_until_read()
             raise GossipError(state) from cause
-        attributes, self._controls, self._steps_per_broadcast, layout = state
+        attributes, self._controls, self._steps_per_broadcast, layout, changes = state
         vars(self).update(attributes)
-        self._broadcast_tensors(layout)
+        self._broadcast_tensors(layout, changes)
         self._steps = 0
         self._broadcast_at = time.perf_counter()
 
     def _state(self, sync_s: float) -> Any:
-        """Return (attributes, step controls, steps until the next broadcast, new layout), to be broadcast.
+        """Return (attributes, step controls, steps until the next broadcast, new layout, changes), to be shared.
 
         The step controls are the learning rate factor and the strength of batch renormalisation.
 
-        The number of steps is chosen so that applying peers' updates, which took `sync_s` seconds, stays within its
-        allowed fraction of the loop's time.
+        The number of steps is chosen so that applying peers' updates, which took `sync_s` seconds, and sending them on
+        stay within their share of the loop's time. A streamed model exchanges less instead.
         """
         assert self._member is not None
         trainer = self._member._trainer
         elapsed_s = max(1e-6, time.perf_counter() - self._broadcast_at)
-        period = max(trainer.sync.every, round(self._steps * sync_s / elapsed_s / trainer.sync.budget))
+        period = trainer.sync.every
+        if trainer.model.is_streamed:
+            trainer.exchange_cpu.loop_s += self._broadcast_s if self._steps else 0.0
+        else:
+            period = max(period, round(self._steps * (sync_s + self._broadcast_s) / elapsed_s / trainer.sync.budget))
+        changes = take_changes(trainer.model) if trainer.model is self._tracked_model else None
+        if changes is None:
+            self._tracked_model = trainer.model
+            track_changes(trainer.model)
         attributes = {name: getattr(self._member, name) for name in (*STATE_ATTRIBUTES, *TRAINING_ATTRIBUTES)}
-        return attributes, trainer.step_controls(), period, self._new_layout()
-
-    def _broadcast_object(self, value: Any) -> Any:
-        objects = [value]
-        source_rank = distributed.get_global_rank(self._group, 0)
-        device = message_device(self.model, distributed.get_backend(self._group))
-        distributed.broadcast_object_list(objects, source_rank, group=self._group, device=device)
-        return objects[0]
+        return attributes, trainer.step_controls(), period, self._new_layout(), changes
 
     def _new_layout(self) -> Layout | None:
         """Return the first rank's layout (its set of averaged tensors), or None if it was already broadcast."""
         current_layout = self._user_model.names, self._user_model.frozen.unfrozen
         return None if self._member is None or self._member.layout == current_layout else self._member.layout
 
-    def _broadcast_tensors(self, layout: Layout | None = None) -> None:
-        """Broadcast the first rank's model and averaged optimizer state, so that the ranks do not diverge."""
-        source_rank = distributed.get_global_rank(self._group, 0)
-        model = self._user_model = (layout and self._user_model.with_layout(*layout)) or self._user_model
-        changed = model.device.changed() if isinstance(model.device, TorchModel) else []
-        if not model.is_streamed:
-            for tensors in filter(None, (model.tensors, model.momentum, model.second_moments)):
-                tensors.check()
-                changed += tensors.all()  # type: ignore[attr-defined]
+    def _broadcast_tensors(self, layout: Layout | None, changes: Changes) -> None:
+        """Broadcast the changes to the first rank's model and optimizer, so that the ranks do not diverge."""
+        started_at = time.perf_counter()
+        self._user_model = (layout and self._user_model.with_layout(*layout)) or self._user_model
         device = message_device(self.model, distributed.get_backend(self._group))
-        for tensor in changed:
-            # Each rank updates its optimizer's weight copies, such as master weights, itself. The copies cannot be
-            # broadcast: they may be sharded, or offloaded to memory that NCCL cannot send from.
-            with nullcontext() if self.is_first else self._values.copies.propagating_changes(tensor):
-                broadcast_tensor(tensor.data, source_rank, self._group, device)
-        if isinstance(second_moments := model.second_moments, Tensors):
-            for index in range(len(second_moments.all())):
-                second_moments.on_change(index)
+        broadcast_changes(self._user_model, changes, self._group, device)
+        self._broadcast_s = time.perf_counter() - started_at if self._steps else 0.0

@@ -18,9 +18,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from gossip.codec.interface import Blocks, Mask
 from gossip.kernels.blocks import BLOCK
 from gossip.loop.mirror import Vector
-from gossip.torch.blocks import covering_views, download, pinned_like, upload, wait_for
+from gossip.mixing.device_model import Fence
+from gossip.torch.blocks import covering_views, download, upload, wait_for
+from gossip.torch.transfers import Transfers, new_buffer
 from gossip.torch.weight_copies import WeightCopies
 
 BUCKET_SIZE = 1 << 18  # the number of values in a bucket: 1 MB, which fits into a CPU core's cache
@@ -59,7 +62,7 @@ class _InFlight(NamedTuple):
 
     exact: Sequence[torch.Tensor]  # the values before rounding: a tensor for each part of the run, or one for all
     dtype: torch.dtype  # the dtype of the user's tensors
-    event: Any = None  # a CUDA event that is set once the copy is complete
+    fence: Fence = lambda blocking: True  # after the copy
 
 
 class _View(NamedTuple):
@@ -105,7 +108,8 @@ class Tensors:
         self._tensors = find()
         self._in_flight: dict[int, list[tuple[slice, _InFlight]]] = {}  # with each run's span
         self._views: Sequence[_View] | None = _numpy_views(self._tensors, None)
-        self._streams: dict[torch.device, Any] = {}
+        self._transfers = Transfers()
+        self.changed_blocks: Mask | None = None  # see `track_changes`
         self._parts: list[list[Rows]] = []  # the rows in each bucket
         self.buckets: list[slice] = []
         self.size = 0
@@ -146,6 +150,14 @@ class Tensors:
         """Return the devices that hold the tensors."""
         return {tensor.device for tensor in self._tensors}
 
+    def track_changes(self) -> None:
+        """From now on, mark the blocks that gossip changes in `changed_blocks`. The caller clears the marks."""
+        self.changed_blocks = np.zeros(-(-self.size // BLOCK), np.bool_)
+
+    def on_blocks_changed(self, blocks: Blocks | slice) -> None:
+        if self.changed_blocks is not None:
+            self.changed_blocks[blocks] = True
+
     def wait(self) -> None:
         for device in self.devices():
             if device.type != "cuda":
@@ -157,6 +169,7 @@ class Tensors:
         result = np.zeros(end - first, np.float32)
         for index in range(max(0, bisect.bisect(self.starts, first) - 1), bisect.bisect_left(self.starts, end)):
             array = views[index].array
+            array = array.reshape(-1) if array.flags.c_contiguous else array
             start = self.starts[index]
             for view, span in covering_views(
                 array, max(0, first - start), min(array.size, end - start), max(0, start - first)
@@ -166,7 +179,7 @@ class Tensors:
         return result
 
     def arrays(self, bucket: int) -> Sequence[Vector] | None:
-        if (views := self._views) is None or self.copies:
+        if (views := self._views) is None or self.copies or self.changed_blocks is not None:
             return None
         arrays = []
         for rows in self._parts[bucket]:
@@ -180,28 +193,33 @@ class Tensors:
 
     @torch.no_grad()
     def begin(self, bucket: int, change: Vector) -> None:
+        if self.changed_blocks is not None and change.any():
+            self.on_blocks_changed(self._blocks_of(bucket))
         self._in_flight[bucket] = [(run.span, self._begin(run, change[run.span])) for run in self._runs(bucket)]
 
     def is_ready(self, bucket: int) -> bool:
-        return all(transfer.event is None or transfer.event.query() for _, transfer in self._in_flight[bucket])
+        return all(transfer.fence(blocking=False) for _, transfer in self._in_flight[bucket])
 
     @torch.no_grad()
     def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
         for span, transfer in self._in_flight.pop(bucket):
-            if transfer.event is not None:
-                transfer.event.synchronize()
+            transfer.fence(blocking=True)
             values = transfer.exact[0].reshape(-1) if len(transfer.exact) == 1 else _concatenate(transfer.exact)
             download(values, exact[span])
             _round(exact[span], rounded[span], transfer.dtype)
 
     @torch.no_grad()
     def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
+        self.on_blocks_changed(self._blocks_of(bucket))
         for parts, views, span in self._runs(bucket):
             new_values = _split(torch.from_numpy(exact[span]).to(views[0].device), views)
             with self._updating_copies(parts):
                 for part, values in zip(views, new_values, strict=True):
                     part.copy_(preserve_float64(part, values) if part.dtype == torch.float64 else values)
             _round(exact[span], rounded[span], views[0].dtype)
+
+    def _blocks_of(self, bucket: int) -> slice:
+        return slice(self.buckets[bucket].start // BLOCK, -(-self.buckets[bucket].stop // BLOCK))
 
     def _begin(self, run: _Run, change: Vector) -> _InFlight:
         device = run.views[0].device
@@ -240,26 +258,13 @@ class Tensors:
         return stack
 
     def _begin_on_cuda(self, run: _Run, change: Vector) -> _InFlight:
-        """Add the change on the loop's stream, and do both transfers on a separate stream."""
+        """Add the change on the loop's stream, and do both transfers on other streams."""
         device = run.views[0].device
-        values = None
-        if device not in self._streams:
-            self._streams[device] = torch.cuda.Stream(device)
-        copy_stream = self._streams[device]
-        compute_stream = torch.cuda.current_stream(device)
-        if change.any():
-            with torch.cuda.stream(copy_stream):
-                values = upload(change, device)  # through a copy in pinned memory
-            compute_stream.wait_stream(copy_stream)
-            values.record_stream(compute_stream)
+        values = self._transfers.upload(change, device) if change.any() else None  # through a copy in pinned memory
         exact = _concatenate(self._add(run, values))  # a new tensor, so later steps cannot change it
-        fetched = pinned_like(exact)
-        copy_stream.wait_stream(compute_stream)
-        with torch.cuda.stream(copy_stream):
-            fetched.copy_(exact, non_blocking=True)
-            event = copy_stream.record_event()
-        exact.record_stream(copy_stream)
-        return _InFlight([fetched], run.views[0].dtype, event)
+        fetched = new_buffer(len(exact), is_pinned=True)
+        self._transfers.download(exact, fetched)
+        return _InFlight([torch.from_numpy(fetched)], run.views[0].dtype, self._transfers.fence())
 
     def _runs(self, bucket: int) -> Iterator[_Run]:
         """Yield the parts of the user's tensors that lie in this bucket, grouped by their current device and dtype.

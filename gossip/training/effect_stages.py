@@ -1,6 +1,6 @@
 """Splits each effect (a command from the protocol core) into a chain of stages, and assigns each stage to a thread.
 
-    TRAINER    owns the parameters, unless they are a user's tensors. Most stages take little more than one kernel call.
+    TRAINER    owns the parameters, or copies of a user's. Most stages take little more than one kernel call.
     LOOP       is the user's training thread, between two of its steps. Only this thread touches the user's tensors.
     CODEC      encodes and decodes messages while training goes on. It also reads the model when a peer downloads it,
                so the downloaded blocks may come from slightly different steps.
@@ -19,6 +19,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any, NamedTuple, get_args
 
 from gossip.codec.body import Encoded
@@ -26,7 +27,8 @@ from gossip.codec.interface import AnyAnswer, AnyOffer
 from gossip.codec.work import Work, encode_work
 from gossip.errors import PeerError
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.replica import Incoming, Outgoing
+from gossip.mixing.pipeline import Copy
+from gossip.mixing.replica import Choice, Incoming, Outgoing
 from gossip.mixing.statistics import MixStatistics
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import mean_events
@@ -50,6 +52,13 @@ _RESULT_EVENTS = (
 class Stage(NamedTuple):
     where: WorkerThread  # the thread that runs this stage
     work: Callable[[Any], Any]  # takes the previous stage's result, and returns the next stage's input
+
+
+class Later(NamedTuple):
+    """A stage's result that the next stage may use only once some blocks have been copied from a device."""
+
+    copied: Future[Any]
+    value: Any
 
 
 OnPart = Callable[[str, int, int], None]  # gets each part of every encoded body: kind, size, and size on the wire
@@ -91,13 +100,13 @@ class EffectStages:
             ev.PickBlocks: self._pick_blocks,
             ev.Respond: self._respond,
             ev.Apply: self._apply,
-            ev.GiveUp: lambda e: [self._store_thread_stage(lambda: replica.give_up(e.exchange_id))],
-            ev.Forget: lambda e: [self._store_thread_stage(lambda: replica.forget(e.exchange_id))],
-            ev.RevertToCommon: lambda e: [self._store_thread_stage(replica.revert_to_last_exchange)],
+            ev.GiveUp: lambda e: [self._trainer_thread_stage(lambda: replica.give_up(e.exchange_id))],
+            ev.Forget: lambda e: [self._trainer_thread_stage(lambda: replica.forget(e.exchange_id))],
+            ev.RevertToCommon: lambda e: [self._trainer_thread_stage(replica.revert_to_last_exchange)],
             ev.ReadFragment: self._read_fragment,
             ev.LoadFragment: self._load_fragment,
             ev.CompareDonors: lambda e: [Stage(trainer.loss_thread, lambda _: trainer.compare_donors(e.donors))],
-            ev.AcceptFragments: lambda e: [self._store_thread_stage(self._accept_fragments)],
+            ev.AcceptFragments: lambda e: [Stage(trainer.load_thread, lambda _: self._accept_fragments())],
             ev.BeginModelDownload: lambda e: [self._trainer_thread_stage(trainer.transfer.begin)],
             ev.DropFragments: lambda e: [self._trainer_thread_stage(trainer.transfer.drop)],
             ev.SaveCheckpoint: self._save_checkpoint,
@@ -128,9 +137,22 @@ class EffectStages:
 
     # -- Exchanges -----------------------------------------------------------------------------------
 
+    def _exchange_stages(
+        self, prepare: Callable[[Any], tuple[Any, Copy | None]], work: Callable[[Any], Any]
+    ) -> list[Stage]:
+        """Return the stages that work on the replica. `prepare` returns the input of `work`, and the copy it needs."""
+        if not self._replica.store.is_streamed:
+            return [Stage(WorkerThread.TRAINER, lambda value: work(prepare(value)[0]))]
+
+        def request(value: Any) -> Any:
+            value, copy = prepare(value)
+            return value if copy is None else Later(copy.result, value)
+
+        return [Stage(WorkerThread.TRAINER, request), Stage(WorkerThread.TRAINER, work)]
+
     def _pick_blocks(self, effect: ev.PickBlocks) -> list[Stage]:
-        def pick(_: None) -> Outgoing[AnyOffer] | None:
-            return self._replica.offer(
+        def choose(_: None) -> tuple[Choice | None, Copy | None]:
+            choice = self._replica.choose(
                 effect.exchange_id,
                 effect.fraction,
                 peer=effect.peer,
@@ -143,20 +165,30 @@ class EffectStages:
                 is_compact=effect.is_compact,
                 with_projections=effect.with_projections,
                 projects_momentum=effect.projects_momentum,
+                by_age=effect.by_age,
             )
+            return choice, choice and choice.copy
+
+        def offer(choice: Choice | None) -> Outgoing[AnyOffer] | None:
+            return choice and self._replica.offer_chosen(choice)
 
         def encode(offer: Outgoing[AnyOffer] | None) -> ev.OfferReady:
             body = None if offer is None else self._report_parts_and_get_body(self._replica.encode_offer(offer))
             return ev.OfferReady(effect.exchange_id, body)
 
-        return [Stage(self._trainer.store_thread, pick), Stage(WorkerThread.CODEC, encode)]
+        return [*self._exchange_stages(choose, offer), Stage(WorkerThread.CODEC, encode)]
 
     def _respond(self, effect: ev.Respond) -> list[Stage]:
         replica = self._replica
 
-        def mix(offer: Incoming[AnyOffer]) -> tuple[Outgoing[AnyAnswer], MixStatistics]:
+        def fetch(offer: Incoming[AnyOffer]) -> tuple[tuple[Incoming[AnyOffer], Copy | None], Copy | None]:
+            copy = replica.fetch_to_respond(offer, effect.with_momentum)
+            return (offer, copy), copy
+
+        def mix(fetched: tuple[Incoming[AnyOffer], Copy | None]) -> tuple[Outgoing[AnyAnswer], MixStatistics]:
+            offer, copy = fetched
             self._record_peer_steps(effect)
-            return replica.respond(offer, effect.peer, effect.crossing, effect.with_momentum)
+            return replica.respond(offer, effect.peer, effect.crossing, effect.with_momentum, copy)
 
         def encode(mixed: tuple[Outgoing[AnyAnswer], MixStatistics]) -> ev.AnswerReady:
             answer, stats = mixed
@@ -166,23 +198,15 @@ class EffectStages:
 
         return [
             _decoding_stage(effect, WorkerThread.CODEC, lambda _: replica.decode_offer(effect.body)),
-            _decoding_stage(effect, self._trainer.store_thread, mix),  # a codec may need our values to read an offer
+            # A codec may need our values to read an offer.
+            *(_decoding_stage(effect, *stage) for stage in self._exchange_stages(fetch, mix)),
             Stage(WorkerThread.CODEC, encode),
         ]
 
     def _apply(self, effect: ev.Apply) -> list[Stage]:
         exchange_id = effect.header.number
-        has_started = False
 
         def mix(answer: Incoming[AnyAnswer]) -> ev.Mixed:
-            nonlocal has_started
-            # This stage is being retried after Ctrl-C interrupted it on the user's thread. The answer must not be
-            # applied twice.
-            if has_started:
-                self._replica.forget(exchange_id)
-                # Report all of the answer's blocks as failed.
-                return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
-            has_started = True
             self._record_peer_steps(effect)
             stats = self._replica.apply(exchange_id, answer, effect.peer)
             counts = stats.blocks, stats.failed, stats.momentum_mixed
@@ -191,7 +215,7 @@ class EffectStages:
         decode = _decoding_stage(
             effect, WorkerThread.CODEC, lambda _: self._replica.decode_answer(exchange_id, effect.body)
         )
-        return [decode, Stage(self._trainer.store_thread, mix)]
+        return [decode, *self._exchange_stages(lambda answer: (answer, self._replica.fetch_to_apply(exchange_id)), mix)]
 
     def _record_peer_steps(self, effect: ev.Respond | ev.Apply) -> None:
         self._replica.policy.on_peer_steps(effect.peer, effect.header.step, self._trainer.steps)
@@ -225,7 +249,7 @@ class EffectStages:
             return ev.FragmentLoaded(effect.peer, index)
 
         return [
-            _decoding_stage(effect, WorkerThread.CODEC, lambda _: transfer.decode(index, effect.body)),
+            _decoding_stage(effect, WorkerThread.CODEC, lambda _: transfer.check(index, effect.body)),
             Stage(WorkerThread.TRAINER, keep),
         ]
 
@@ -318,9 +342,6 @@ class EffectStages:
     @staticmethod
     def _trainer_thread_stage(work: Callable[[], None]) -> Stage:
         return Stage(WorkerThread.TRAINER, lambda _: work())
-
-    def _store_thread_stage(self, work: Callable[[], None]) -> Stage:
-        return Stage(self._trainer.store_thread, lambda _: work())
 
 
 def _decoding_stage(

@@ -28,6 +28,7 @@ from gossip.transfer.transfer import ModelTransfer
 # An exchange's total CPU time divided by that of its encoding and averaging. The rest is spent in the main loop and in
 # ZeroMQ (analysis/bench/exchange_cost.py).
 NETWORK_CPU_FACTOR = 2.0
+STREAMED_NETWORK_CPU_FACTOR = 1.3  # messages of a megabyte have less overhead (analysis/bench/gpu_pace.py)
 
 
 @dataclass(slots=True)
@@ -55,9 +56,11 @@ class ExchangeCpu:
     Each thread adds only to its own field.
     """
 
-    trainer_s: float = 0.0  # on the thread of the parameter store
+    trainer_s: float = 0.0
     codec_s: float = 0.0
-    is_store_thread_training: bool = True  # False for a copied model, whose exchanges run beside the user's loop
+    loop_s: float = 0.0  # the time that a user's loop has spent on the blocks of a streamed model
+    network_factor: float = NETWORK_CPU_FACTOR
+    is_store_thread_training: bool = True  # False for a user's loop, beside which exchanges run
     # The share of other threads' CPU time that training loses, from 0 if they have a core to themselves to 1.
     contention: float = 1.0
     _lost_s: float = 0.0
@@ -65,17 +68,17 @@ class ExchangeCpu:
 
     @property
     def total_s(self) -> float:
-        """The estimated CPU time of exchanges on all threads."""
-        return NETWORK_CPU_FACTOR * (self.trainer_s + self.codec_s)
+        """The estimated CPU time of exchanges on the node's threads."""
+        return self.network_factor * (self.trainer_s + self.codec_s)
 
     def lost_s(self) -> float:
         """Return the total time that training has lost. Call it on the trainer's thread."""
         totals = self.trainer_s, self.codec_s
         trainer_s, codec_s = (total - counted for total, counted in zip(totals, self._counted_s, strict=True))
         blocking_s = trainer_s if self.is_store_thread_training else 0.0
-        self._lost_s += blocking_s + self.contention * (NETWORK_CPU_FACTOR * (trainer_s + codec_s) - blocking_s)
+        self._lost_s += blocking_s + self.contention * (self.network_factor * (trainer_s + codec_s) - blocking_s)
         self._counted_s = totals
-        return self._lost_s
+        return self._lost_s + self.loop_s
 
 
 class WorkerThread(enum.Enum):
@@ -96,7 +99,7 @@ class NodeTrainer(Protocol):
     replica: Replica  # this node's side of every exchange
     transfer: ModelTransfer  # this node's side of every model download
     means: Means  # and of every mean
-    store_thread: WorkerThread  # the thread on which the replica and its store may be used
+    load_thread: WorkerThread  # the thread on which `accept_download` is called
     loss_thread: WorkerThread  # the thread on which `compare_donors` is called
     exchange_cpu: ExchangeCpu  # the worker threads add their exchanges' CPU time to this counter
 
@@ -161,7 +164,7 @@ class NodeTrainer(Protocol):
         """
 
     def accept_download(self) -> None:
-        """Replace the model by the download that `compare_donors` has checked. Called on the store's thread."""
+        """Replace the model by the download that `compare_donors` has checked."""
 
     def load_mean(self, mean: Mean) -> bytes:
         """Make the members' mean the final model, and return that model's digest; b"" if the mean is rejected."""

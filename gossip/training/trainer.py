@@ -99,7 +99,7 @@ class Trainer:
     holds the parameters, and `store.ref` holds each block of them as of its last exchange.
     """
 
-    store_thread = loss_thread = WorkerThread.TRAINER
+    load_thread = loss_thread = WorkerThread.TRAINER
 
     def __init__(
         self,

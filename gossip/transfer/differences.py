@@ -8,13 +8,14 @@ only the head is sent in full. The wire format is in codec/difference.py.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 
 from gossip.codec.body import Encoded
-from gossip.codec.difference import BITS_MAX, FLOAT32_BITS, bits_for, decode_difference, encode_difference
+from gossip.codec.difference import BITS_MAX, FLOAT32_BITS, bits_for, encode_difference, peaks_of, read_difference
 from gossip.codec.fragment import blocks_in_fragment
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
@@ -43,7 +44,7 @@ def starting_weights(storage_format: ModelStorageFormat, read: Read, folder: Pat
     path = folder.absolute() / f"start-{layout:x}.weights"  # the user's loop may change its working directory
     for stale_path in {*path.parent.glob("start-*.weights")} - {path}:
         stale_path.unlink()
-    return Snapshot(storage_format, read, path)
+    return Snapshot(storage_format, read, path, needs_digests=True)
 
 
 class Differences:
@@ -60,7 +61,7 @@ class Differences:
         self.start = start
         self.read = read
         self.is_coarse = is_coarse
-        self.digests = tuple(map(start.digest, start.storage_format.fragments()))
+        self.digests = start.digests()
 
     def encode(self, request: FragmentRequest, x: Vector) -> Encoded:
         """Encode the requested fragment, given its finite values x, float32[n, BLOCK]."""
@@ -73,15 +74,19 @@ class Differences:
 
     def decode(self, blocks: Blocks, body: bytes) -> tuple[Vector, Vector]:
         """Return a fragment's values, float32[n, BLOCK], and each block's rms error. Raises PeerError if malformed."""
-        x, noise, is_relative_to_initial = decode_difference(body, blocks.size)
-        return x + self.start.read(blocks) if is_relative_to_initial else x, noise
+        rounded = read_difference(body, blocks.size)
+        base = self.start.read(blocks) if rounded.is_relative_to_initial else np.zeros((blocks.size, BLOCK), np.float32)
+        return rounded.add_to(base), rounded.noise
 
     def _encode(self, blocks: Blocks, x: Vector, is_relative_to_initial: bool, extra_bits: int) -> Encoded:
         """Choose a bit width, and encode x or its difference from the starting weights."""
         # Send buffers and huge values unrounded. Running variances in one block may differ by many orders of magnitude.
-        if blocks[-1] >= self.start.storage_format.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
+        if blocks[-1] >= self.start.storage_format.trained_blocks or peaks_of(x).max() > MAGNITUDE_MAX / 2:
             return encode_difference(x, FLOAT32_BITS, False)
-        values = x - self.start.read(blocks) if is_relative_to_initial else x
-        weight_rms = float(np.sqrt(np.median(np.einsum("ij,ij->i", x, x)) / BLOCK))
+        values = x
+        if is_relative_to_initial:
+            start = self.start.read(blocks)
+            values = np.subtract(x, start, out=start)
+        weight_rms = math.sqrt(np.sort(np.einsum("ij,ij->i", x, x))[len(x) // 2] / BLOCK)  # of the median block
         bits = bits_for(values, RELATIVE_ERROR_MAX * weight_rms) + extra_bits
         return encode_difference(values, min(BITS_MAX, bits), is_relative_to_initial)

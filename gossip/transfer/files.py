@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import hashlib
 import io
+import itertools
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO, Any, NamedTuple, TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gossip.codec.fragment import blocks_in_fragment, fragment_count
 from gossip.codec.interface import Blocks, Vector
@@ -22,6 +25,9 @@ from gossip.protocol.interface.messages import START_DIGEST_BYTES
 
 DISK_FULL_ADVICE = "free some space, or give join another folder"  # "join" is the function `gossip.torch.join`
 
+BATCH_FRAGMENTS = 8  # fragments that are read from a model, or loaded into it, at a time
+
+Item = TypeVar("Item")
 Read = Callable[[Blocks], Vector]  # reads consecutive blocks of a model as float32[n, BLOCK]
 
 
@@ -37,13 +43,24 @@ class ModelStorageFormat(NamedTuple):
         return (blocks_in_fragment(self.blocks, index) for index in range(fragment_count(self.blocks)))
 
 
+def batches(items: Iterable[Item]) -> Iterator[list[Item]]:
+    """Group what belongs to consecutive fragments, since each access to a model has a fixed cost."""
+    remaining = iter(items)
+    while batch := list(itertools.islice(remaining, BATCH_FRAGMENTS)):
+        yield batch
+
+
 class Snapshot:
     """A copy of a model's values in a file, as little-endian float32 or bfloat16. Any thread may read it."""
 
-    def __init__(self, storage_format: ModelStorageFormat, read: Read, path: Path) -> None:
-        """Write the file, unless a complete one exists. Raises SpecError if it cannot be written."""
+    def __init__(self, storage_format: ModelStorageFormat, read: Read, path: Path, needs_digests: bool = False) -> None:
+        """Write the file, unless a complete one exists. Raises SpecError if it cannot be written.
+
+        With `needs_digests`, another thread computes them meanwhile.
+        """
         self.storage_format = storage_format
         self.path = path
+        self._digests: list[bytes] = []
         self._item_bytes = 2 if storage_format.is_bfloat16 else 4
         size = storage_format.blocks * BLOCK * self._item_bytes
         # True if the file has to be written now.
@@ -56,25 +73,39 @@ class Snapshot:
                 f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f} GB: "
                 f"{DISK_FULL_ADVICE}"
             )
-        with _writing(path), path.open("wb") as file:
-            for blocks in storage_format.fragments():
+        with _writing(path), path.open("wb") as file, ThreadPoolExecutor(1) as hashing:
+            for fragments in batches(storage_format.fragments()):
+                words = read(np.concatenate(fragments)).view(np.uint32)
                 # A bfloat16 value is the upper half of a float32 value.
-                words = read(blocks).view(np.uint32)
-                file.write((words >> 32 - 8 * self._item_bytes).astype(f"<u{self._item_bytes}").data)
+                words = (words >> 16).astype("<u2") if storage_format.is_bfloat16 else words.astype("<u4", copy=False)
+                parts = np.split(words, np.cumsum([blocks.size for blocks in fragments[:-1]], dtype=int))
+                digests = hashing.submit(list, map(_digest, parts if needs_digests else ()))
+                file.write(words.data)
+                self._digests += digests.result()
 
     def read(self, blocks: Blocks) -> Vector:
-        """Read consecutive blocks as float32[n, BLOCK]."""
-        words = np.frombuffer(self._bytes(blocks), f"<u{self._item_bytes}").astype(np.uint32)
-        words <<= 32 - 8 * self._item_bytes
-        return words.view(np.float32).reshape(-1, BLOCK)
+        """Read consecutive blocks as a new float32[n, BLOCK]."""
+        words = self._words(blocks)
+        if self.storage_format.is_bfloat16:
+            words = np.left_shift(words, 16, dtype=np.uint32)
+        values: Vector = words.astype(np.uint32, copy=False).view(np.float32)
+        return values
 
-    def digest(self, blocks: Blocks) -> bytes:
-        return hashlib.sha256(self._bytes(blocks)).digest()[:START_DIGEST_BYTES]
+    def digests(self) -> tuple[bytes, ...]:
+        """Return the digest of each fragment."""
+        return tuple(self._digests or (_digest(self._words(blocks)) for blocks in self.storage_format.fragments()))
 
-    def _bytes(self, blocks: Blocks) -> bytes:
+    def _words(self, blocks: Blocks) -> NDArray[Any]:
+        words = np.empty((blocks.size, BLOCK), f"<u{self._item_bytes}")
         with self.path.open("rb") as file:
             file.seek(int(blocks[0]) * BLOCK * self._item_bytes)
-            return file.read(blocks.size * BLOCK * self._item_bytes)
+            if file.readinto(words.data) < words.nbytes:
+                raise SpecError(f"{self.path} has been cut short; delete it, and join again")
+        return words
+
+
+def _digest(words: NDArray[Any]) -> bytes:
+    return hashlib.sha256(words.data).digest()[:START_DIGEST_BYTES]
 
 
 class FragmentBuffer:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.body import Encoded
-from gossip.codec.difference import is_difference
+from gossip.codec.difference import is_difference, peaks_of, read_difference
 from gossip.codec.fragment import blocks_in_fragment, decode_fragment, encode_fragment, make_fragment
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
@@ -26,7 +27,7 @@ from gossip.mixing.replica import Replica
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 from gossip.protocol.interface.messages import FragmentRequest
 from gossip.transfer.differences import Differences
-from gossip.transfer.files import FragmentBuffer, Read
+from gossip.transfer.files import FragmentBuffer, Read, batches
 
 # A whole model as a sequence of fragments. Each item holds block indices and their values, float32[n, BLOCK].
 Fragments = Iterable[tuple[Blocks, Vector]]
@@ -44,7 +45,7 @@ class DecodedFragment(NamedTuple):
 
 
 class ModelTransfer:
-    """One member's side of all transfers. Any thread may call `encode` and `decode`.
+    """One member's side of all transfers. Any thread may call `encode`, `check` and `decode`.
 
     Args:
         replica: The object that holds this member's model and averages it with peers.
@@ -86,7 +87,7 @@ class ModelTransfer:
             fragment = self.replica.fragment(request.index)
             return None if fragment is None else encode_fragment(fragment)
         x = differences.read(blocks)
-        if x is None or not np.isfinite(x).all():
+        if x is None or not np.isfinite(peaks_of(x)).all():
             return None
         if request.start:
             encoded = differences.encode(request, x)
@@ -97,8 +98,14 @@ class ModelTransfer:
         # Widen our quantisation ranges by the rounding error, so that the newcomer can decode the blocks that we send
         # it later.
         if differences.is_coarse:
-            self.replica.coder.allow(blocks, self.decode(request.index, encoded.body).noise)
+            self.replica.coder.allow(blocks, self.check(request.index, encoded.body))
         return encoded
+
+    def check(self, index: int, body: bytes) -> Vector:
+        """Raise PeerError if a fragment is malformed, and otherwise return each block's rms error, float32[n]."""
+        if self.differences and is_difference(body):
+            return read_difference(body, self._blocks_in(index).size).noise
+        return self.decode(index, body).noise
 
     def decode(self, index: int, body: bytes) -> DecodedFragment:
         """Decode a fragment in either encoding. Raises PeerError if it is malformed."""
@@ -126,7 +133,7 @@ class ModelTransfer:
         self._expects_download = True
 
     def keep(self, donor: bytes, index: int, body: bytes, keeps_all_copies: bool) -> None:
-        """Store a fragment that `decode` has validated.
+        """Store a fragment that has passed `check`.
 
         Args:
             donor: The key of the peer that sent it.
@@ -195,16 +202,14 @@ class ModelTransfer:
                 current values if they are closer to the donor's true values than the rounded download is. That happens
                 after a restart from a recent checkpoint.
         """
-        for blocks, received in self._preferred_fragments(self._donors):
-            if received is None:
-                continue
-            values, noise, range_codes, momentum = received
+        for blocks, (values, noise, range_codes, momentum) in _joined(self._preferred_fragments(self._donors)):
             if own is not None:
                 own_values = own(blocks)
+                errors = own_values - values
                 # The squared distance to the download is our own squared error plus noise^2. So our own error is the
                 # smaller of the two if that distance is below 2 noise^2.
                 with np.errstate(over="ignore"):  # a diverged model is infinitely far away
-                    is_own_more_accurate = np.square(own_values - values).mean(1) < 2 * np.square(noise)
+                    is_own_more_accurate = np.einsum("ij,ij->i", errors, errors) < 2 * BLOCK * np.square(noise)
                 values[is_own_more_accurate] = own_values[is_own_more_accurate]
             self.replica.load(blocks, values, range_codes, momentum, None if own is None else noise)
         self.replica.policy.forget_distances()
@@ -234,6 +239,18 @@ class ModelTransfer:
             (blocks, read(blocks) if fragment is None else fragment.values)
             for blocks, fragment in self._preferred_fragments(donors)
         )
+
+
+def _joined(fragments: Iterable[tuple[Blocks, DecodedFragment | None]]) -> Iterator[tuple[Blocks, DecodedFragment]]:
+    """Leave out the missing fragments, and join a few consecutive ones at a time, unless they have momentum."""
+    for _, group in groupby(fragments, lambda pair: pair[1] and pair[1].momentum is None):
+        for batch in batches((blocks, fragment) for blocks, fragment in group if fragment is not None):
+            if batch[0][1].momentum is not None:
+                yield from batch
+                continue
+            columns = zip(*((blocks, *fragment[:3]) for blocks, fragment in batch), strict=True)
+            blocks, values, noise, range_codes = map(np.concatenate, columns)
+            yield blocks, DecodedFragment(values, noise, range_codes, None)
 
 
 def rows_reader(vector: Vector) -> Read:

@@ -12,7 +12,6 @@ import pytest
 
 import gossip.arrays
 from gossip.arrays.leaves import Leaves
-from gossip.arrays.model import LeafBlocks
 from gossip.arrays.moments import OptimizerState
 from gossip.arrays.trees import flatten
 from gossip.errors import SpecError
@@ -120,26 +119,6 @@ def test_second_moments_are_found_and_kept_above_their_bound(xp: Any) -> None:
     assert np.allclose(result[0]["nu"]["b"], [1.9, 4]) and result[1] is state[1] and not state[0]["nu"]["b"].any()
     with pytest.raises(SpecError, match="to both, or to neither"):
         adam.take(None)
-
-
-def test_blocks_of_a_streamed_model_match_the_flat_vector() -> None:
-    rng = np.random.default_rng(0)
-    leaves = Leaves([rng.normal(size=size).astype(np.float32) for size in (3, 700, 0, 256, 1, 900)])
-    device = LeafBlocks(leaves)
-    flat = np.concatenate([*leaves.tree(), np.zeros(8 * BLOCK - leaves.size, np.float32)]).reshape(-1, BLOCK)
-    for blocks in map(np.int32, ([0, 3, 7], [2, 3, 4], [1], [5, 7])):
-        assert np.array_equal(device.read([blocks])[0], flat[blocks])
-        change = rng.normal(size=(blocks.size, BLOCK)).astype(np.float32)
-        device.add(blocks, change)
-        flat[blocks] += change
-        flat.reshape(-1)[leaves.size :] = 0
-    assert np.array_equal(np.concatenate(leaves.tree()), flat.reshape(-1)[: leaves.size])
-
-
-def test_small_updates_of_a_16_bit_streamed_model_are_not_rounded_away() -> None:
-    leaves = Leaves(np.full(40 * BLOCK, 1.5, np.float16))
-    LeafBlocks(leaves).add(np.arange(40, dtype=np.int32), np.full((40, BLOCK), 1e-4, np.float32))
-    assert leaves.tree().mean(dtype=np.float64) == pytest.approx(1.5001, abs=2e-5)
 
 
 @pytest.mark.slow

@@ -270,3 +270,28 @@ def test_samples_are_counted() -> None:
             return X[:16], Y[:16]
 
     assert [count_samples(data) for data in (X, {"a": X}, [X, Y], Batches(), iter(X), None)] == [64] * 4 + [0, 0]
+
+
+def test_callback_keeps_keras_asynchronous_dispatch(tmp_path: Path) -> None:
+    """Without it, Keras fetches all metrics after each batch, and so waits for the device."""
+    ours = member(tmp_path, steps=6)
+    listed = callbacks.CallbackList([ours])
+    assert listed._async_train == callbacks.CallbackList([callbacks.History()])._async_train
+    fit(keras_model(initial_weight(), "adam"), ours)
+    assert ours.swarm.own_steps == 6
+
+
+def test_streamed_model_is_read_and_written_in_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """TensorFlow takes the path of a GPU here. No backend may fetch a whole variable until the run has ended."""
+    monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0)
+    monkeypatch.setattr("gossip.keras.backends.Backend.has_remote_parts", lambda *_: True)
+    monkeypatch.setattr("gossip.keras.variables.Variables.first_non_finite", lambda _: "")
+    monkeypatch.setattr("gossip.keras.variables.Variables._values", lambda *_: pytest.fail("a variable was fetched"))
+
+    def run(number: int, hooks: list[Any]) -> Any:
+        fit(model := keras_model(initial_weight(number), "adam"), *hooks)
+        return model.get_weights()[0]
+
+    members, (first, second) = fit_pair(tmp_path, run, steps=160)
+    assert np.array_equal(first, second) and not np.allclose(first, initial_weight(), atol=0.01)
+    assert all(ours.swarm._trainer.replica.counts.blocks_mixed for ours in members)

@@ -15,7 +15,6 @@ import pytest
 from gossip.live.workers import LiveWorkers
 from gossip.loop.trainer import LoopTrainer
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.training.effect_stages import EffectStages
 from tests.loop.numbers import Weights, model
 
@@ -70,30 +69,3 @@ def test_interrupted_donor_comparison_is_retried() -> None:
     loop.sync.do_jobs()
     workers.close(1.0)
     assert isinstance(results.get_nowait(), ev.DonorsCompared) and np.all(weights.w == 1.0)
-
-
-@pytest.mark.parametrize("method", ["offered", "_apply_blocks"])
-def test_interrupted_answer_counts_as_failed_exchange(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An interrupted answer may be partly applied, so it cannot be retried.
-
-    The exchange must be reported as failed, so that its blocks become available to later exchanges.
-    """
-
-    def interrupt(*_: object) -> None:
-        raise KeyboardInterrupt
-
-    loop, other = (LoopTrainer(model(Weights(start=start)), seed=1) for start in (1.0, 1.001))
-    replica = loop.replica
-    peer = other.replica
-    # The exchange has the arbitrary id 7, and covers all three blocks of the model.
-    answer, _ = peer.respond(peer.decode_offer(replica.encode_offer(replica.offer(7, 1.0)).body))
-    effect = ev.Apply(b"peer", Header(PayloadKind.ANSWER, 0, 7, 0), peer.encode_answer(answer).body)
-    decode, mix = EffectStages(loop).chain(effect)
-    decoded = decode.work(None)
-    results = []
-    loop.sync.post(lambda: results.append(mix.work(decoded)))
-    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(replica, method, interrupt)
-        loop.sync.do_jobs()
-    loop.sync.do_jobs()
-    assert results == [ev.Mixed(7, blocks=3, failed=3)] and not replica.in_flight.any()

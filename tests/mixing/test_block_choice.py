@@ -43,17 +43,21 @@ def test_offer_prefers_trained_blocks_to_running_statistics() -> None:
 
 @pytest.mark.parametrize(
     ("drift", "squares", "expected"),
-    [((1, 3, -1), (0, 0, 0), (0.25, 0.75, 0)), ((1, 1, 1), (9, 1, np.nan), (0.74, 0.25, 0.01))],
+    [
+        ((1, 3, -1), (0, 0, 0), (0.25, 0.75, 0)),
+        ((1, 1, 1), (9, 1, 1e-9), (0.74, 0.25, 0.01)),
+        pytest.param((1, 1, 1), (9, 1, np.nan), (0.56, 0.19, 0.25), id="second moments that are not known yet"),
+    ],
 )
 def test_regions_are_drawn_by_weighted_drift(drift: tuple, squares: tuple, expected: tuple) -> None:
     regions = Regions(3 * SLICE_BLOCKS, seed=1)
     measured = [np.float32(per_region).repeat(SLICE_BLOCKS) for per_region in (drift, squares)]
-    regions.draw(slice(0, 3 * SLICE_BLOCKS), *measured)
-    draw_counts = Counter(regions.draw(slice(0, 10), *measured).start // SLICE_BLOCKS for _ in range(400))
+    regions.update(slice(0, 3 * SLICE_BLOCKS), *measured)
+    draw_counts = Counter(regions.draw(0, *measured).start // SLICE_BLOCKS for _ in range(400))
     assert [draw_counts[region] / 400 for region in range(3)] == pytest.approx(expected, abs=0.06)
 
 
 def test_last_measured_region_is_chosen_if_nothing_has_drifted() -> None:
     blocks = SLICE_BLOCKS + 2
     zeros = np.zeros(blocks, np.float32)
-    assert Regions(blocks, seed=1).draw(slice(blocks - 5, blocks), zeros, zeros) == slice(blocks // 2, blocks)
+    assert Regions(blocks, seed=1).draw(blocks - 5, zeros, zeros) == slice(blocks // 2, blocks)

@@ -656,7 +656,9 @@ def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, cod
     victim = adam_member(new_store, 1, RANDOM_GRADIENT_SCALES)
     largest = victim.adam.squares.max()
     forge_moments(victim, adam_member(array_store, 2, np.ones(DIM)), code)
-    assert np.isfinite(victim.adam.squares).all() and victim.adam.squares.max() <= 1.001 * largest
+    # A streamed model's groups are scaled as a whole, so only their means are bounded.
+    squares = victim.adam.squares.reshape(-1, BLOCK // GROUPS if victim.replica.store.is_streamed else 1).mean(1)
+    assert np.isfinite(squares).all() and squares.max() <= 1.001 * largest
 
 
 @pytest.mark.parametrize("code", [0, 200])

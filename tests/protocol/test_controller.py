@@ -95,3 +95,46 @@ def test_values_fixed_by_the_experiment_get_no_headroom() -> None:
 
 def test_limits_of_later_versions_have_no_name() -> None:
     assert [Limit.name_of(number) for number in (-1, 0, 3, 99)] == [None, None, "round_trip", None]
+
+
+@pytest.mark.parametrize("parameters", [1e6, 1e7])
+@pytest.mark.parametrize("step_s", [0.005, 0.01, 0.3])
+@pytest.mark.parametrize("round_trip_s", [0.001, 0.05])
+@pytest.mark.parametrize("share", [0.001, 0.05])
+def test_a_cap_never_enlarges_an_offer(parameters: float, step_s: float, round_trip_s: float, share: float) -> None:
+    times = {"step_s": step_s, "step_cpu_s": step_s, "round_trip_s": round_trip_s}
+    free = replace(FREE, full_exchange_bytes=0.87 * parameters, share=share, **times)
+    for mbit in 0.1, 1, 10, 40, 100, 1000:
+        assert decide(replace(free, cap_bytes_per_s=mbit * 125_000)).blocks <= decide(free).blocks
+
+
+# 124 million parameters on a fast link. One side of averaging them all takes 0.15 s of the loop, and 1 s beside it.
+STREAMED = Measurements(
+    is_streamed=True, parameters=124_000_000, full_exchange_bytes=108e6, step_s=0.4, step_cpu_s=0.4, round_trip_s=0.8,
+    exchange_cpu_s=0.15, background_s=1.0, is_link_slow=True, window_bytes=1e9, headroom=64, burst_s=0.4,
+)  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("changes", "period", "limit"),
+    [
+        pytest.param({}, 1.0 / 0.42 / 0.4, Limit.CPU, id="spare CPU time"),
+        pytest.param({"exchange_cpu_s": 0.6}, 0.6 / 0.075 / 0.4, Limit.CPU, id="the loop's time"),
+        pytest.param({"round_trip_s": 2.4}, 6 * 3 / 2, Limit.ROUND_TRIP, id="memory for blocks in flight"),
+        pytest.param({"window_bytes": 10.8e6}, 20, Limit.LINK, id="the link"),
+        pytest.param({"cap_bytes_per_s": 15e6}, 10, Limit.CAP, id="the cap"),
+    ],
+)
+def test_streamed_model_offers_in_every_step_as_much_as_its_tightest_limit_allows(
+    changes: dict, period: float, limit: Limit
+) -> None:
+    """A member answers as much as it offers, so each side covers half of the model in a period."""
+    pace = decide(replace(STREAMED, **changes))
+    assert (pace.every_steps, pace.limit) == (1, limit)
+    assert 1 / (2 * pace.offers * pace.blocks) == pytest.approx(period)
+    assert 0.7 * pace.blocks * STREAMED.full_exchange_bytes <= 1e6 and (pace.slots - 1) * pace.blocks < 1 / 3
+
+
+@pytest.mark.parametrize(("mbit", "by_age"), [(math.inf, True), (100, True), (10, False)])
+def test_streamed_model_measures_its_drift_only_where_bytes_are_scarce(mbit: float, by_age: bool) -> None:
+    assert decide(replace(STREAMED, cap_bytes_per_s=mbit * 125_000)).by_age is by_age

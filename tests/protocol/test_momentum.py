@@ -120,6 +120,9 @@ def test_capped_member_with_adam_makes_compact_offers_with_second_moment_means()
     node.start(0.0)
     connect_peer(node, A, has_second_moments=True)
     (pick,) = effects_of_type(
-        node.handle(ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0), ev.PickBlocks
+        node.handle(
+            ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02, second_moments=0.3), 1.0
+        ),
+        ev.PickBlocks,
     )
     assert pick.is_compact and pick.with_square_means

@@ -215,7 +215,7 @@ def test_node_with_long_steps_and_upload_cap_sends_little_more_than_requested_sh
     report_steps(pacing, step_s=0.25, seconds=10, share=0.002)
     pace = pacing.decision
     assert pace.is_bandwidth_limited
-    assert max(1, pacing._max_exchanges_per_interval()) * pace.blocks / pace.every_steps < 1 / 400
+    assert max(1, pace.offers) * pace.blocks / pace.every_steps < 1 / 400
 
 
 def test_pace_adapts_immediately_to_requested_share() -> None:
@@ -267,15 +267,16 @@ def test_exchange_waits_until_token_bucket_refills() -> None:
 def test_long_steps_leave_time_for_many_small_exchanges() -> None:
     """A step takes a second, and an exchange fits only 1 % of the model. The link must not idle between steps."""
     pacing = make_pacing(Exchanges())
-    pacing.measurements = replace(pacing.measurements, step_s=1.0, step_cpu_s=1.0)
-    pacing.decision = replace(pacing.decision, every_steps=2, blocks=0.01, is_bandwidth_limited=True)
+    narrow = replace(MLP, step_s=1.0, step_cpu_s=1.0, is_link_slow=True, window_bytes=4 * 730.0)
+    pacing.decision = decide(narrow)
+    assert (pacing.decision.every_steps, pacing.decision.blocks) == (2, 0.01)
     pacing.on_steps(StepsDone(steps=2, samples=64, loss=1.0, step_s=0.0, longest_gap_s=0.0), 0.0)
     started_count = 0
     while pacing.wants_exchange:
         pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], steps=2)
         started_count += 1
     assert started_count * 0.01 == pytest.approx(2 * MLP.share, abs=0.01), "the small exchanges add up to the request"
-    pacing.measurements = replace(pacing.measurements, step_s=0.01)
+    pacing.decision = decide(replace(narrow, step_s=0.01))
     pacing.wants_exchange = True
     pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], steps=2)
     assert not pacing.wants_exchange, "with fast steps, only one exchange begins per period"
@@ -285,10 +286,9 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
 def test_second_moments_are_sent_with_requested_fraction_of_offers(setting: str, expected: list[int]) -> None:
     pacing = make_pacing(Exchanges(), has_second_moments=True, average_momentum=setting)
     offers_with_moments = []
+    report_steps(pacing, step_s=0.1, seconds=1, second_moments=0.34)
     for number in range(9):
-        with_moments = pacing.sends_optimizer_state(
-            StepsDone(number, number, loss=1.0, step_s=0.1, longest_gap_s=0.1, second_moments=0.34)
-        )
+        with_moments = pacing.sends_optimizer_state()
         pacing.on_tried([PickBlocks(number, fraction=0.1, skip_in_flight=False, with_momentum=with_moments)], number)
         if with_moments:
             offers_with_moments.append(number)
@@ -310,7 +310,7 @@ def test_bandwidth_budget_discards_slow_first_step() -> None:
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=12_500.0)
     pacing.on_steps(StepsDone(steps=1, samples=1, loss=1.0, step_s=30.0, longest_gap_s=30.0), 30.0)
     pacing.on_steps(StepsDone(steps=2, samples=2, loss=1.0, step_s=0.04, longest_gap_s=0.04), 30.04)
-    assert pacing.budget == pytest.approx(0.04)
+    assert pacing.decision.budget == pytest.approx(0.04)
 
 
 def test_projections_larger_than_an_exchange_do_not_shrink_offers_to_nothing() -> None:
@@ -333,7 +333,7 @@ def test_packet_train_is_three_small_concurrent_offers() -> None:
         shares.append(pacing.share_to_offer(PEER))
         pacing.on_tried([PickBlocks(len(shares), shares[-1], skip_in_flight=True)], steps=10)
     offer_bytes = max(shares) * 10**7 / 2  # 4 bits per parameter
-    assert len(shares) == pacing.slots == 3 and offer_bytes < 4_096
+    assert len(shares) == pacing.current.slots == 3 and offer_bytes < 4_096
 
 
 @pytest.mark.parametrize("step_s", [0.2, 0.8, 2.0])

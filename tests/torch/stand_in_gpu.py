@@ -74,8 +74,8 @@ class Stream:
     def wait_stream(self, other: Stream) -> None:
         self.clock |= other.clock
 
-    def record_event(self) -> Event:
-        return Event(self.gpu).record(self)
+    def record_event(self, event: Event | None = None) -> Event:
+        return (event or Event(self.gpu)).record(self)
 
 
 class Event:
@@ -237,6 +237,8 @@ class _DeviceRedirect(TorchFunctionMode):
             is_fake_device = isinstance(value, torch.device) and value.type == self._kind
             return torch.device("lazy", value.index) if is_fake_device else value
 
+        if function is torch.Tensor.is_pinned:
+            return hasattr(args[0].untyped_storage(), "is_page_locked")
         kwargs = {name: redirect(value) for name, value in (kwargs or {}).items()}
         if not kwargs.pop("pin_memory", False):
             return function(*map(redirect, args), **kwargs)

@@ -9,6 +9,7 @@ many values, made of a few random projections. "Squares" are Adam's second momen
 from __future__ import annotations
 
 import contextlib
+import itertools
 import queue
 import threading
 import time
@@ -23,16 +24,16 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
 from gossip.loop.mirror import Mirror  # noqa: E402
-from gossip.mixing.device_model import count_sketch  # noqa: E402
+from gossip.mixing.device_model import Quantity, count_sketch, read_now  # noqa: E402
 from gossip.mixing.device_store import DeviceStore  # noqa: E402
-from gossip.mixing.replica import Replica, exchange  # noqa: E402
+from gossip.mixing.replica import Replica  # noqa: E402
 from gossip.mixing.second_moments import lower_bound_factor  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
 from gossip.torch import join  # noqa: E402
 from gossip.torch.device import TorchModel  # noqa: E402
 from gossip.torch.optimizers import call_after_each_step  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
-from gossip.torch.ranks import broadcast_tensor  # noqa: E402
+from gossip.torch.rank_updates import broadcast_tensor  # noqa: E402
 from gossip.torch.renormalisation import Renormalisation  # noqa: E402
 from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
 from gossip.torch.tensors import Tensors  # noqa: E402
@@ -99,7 +100,7 @@ def as_blocks(tensors: Any) -> Any:
 
 
 def make_device_model(tensors: Any) -> TorchModel:
-    return TorchModel(Tensors(lambda: tensors), len(tensors), [], [])
+    return TorchModel(Tensors(lambda: tensors), len(tensors), None, [])
 
 
 def random_blocks(blocks: int) -> Any:
@@ -133,7 +134,7 @@ def trained_model(seed: int, device: Any) -> tuple[Any, Any]:
 
 
 def check_every_call(tensors: Any) -> None:
-    """Check the device model's `add`, `read`, `write` and `sketch` against NumPy."""
+    """Check the device model's additions, reads and writes against NumPy."""
     model = make_device_model(tensors)
     expected = as_blocks(tensors)
     non_padding_mask = as_blocks([torch.ones(tensor.shape) for tensor in tensors])
@@ -141,13 +142,13 @@ def check_every_call(tensors: Any) -> None:
         change = torch.randn(blocks.size, 256).numpy()
         expected[blocks] += change * non_padding_mask[blocks]
         model.add(blocks, change)
-        subset, first = model.read([blocks, blocks[:1]])
+        subset, first = read_now(model, blocks), read_now(model, blocks[:1])
         assert np.array_equal(subset, expected[blocks]) and np.array_equal(first, subset[:1])
         model.write(blocks, np.negative(subset, out=subset))
         expected[blocks] = subset
         subset[:] = 0.0
         assert np.array_equal(as_blocks(tensors), expected)
-        assert np.allclose(model.sketch(int(blocks[1]), model.blocks), count_sketch(expected[blocks[1] :]), atol=1e-4)
+        assert np.allclose(read_now(model, blocks, Quantity.SKETCH), count_sketch(expected[blocks]), atol=1e-4)
 
 
 # -- Streamed models ---------------------------------------------------------------------------------
@@ -157,8 +158,8 @@ def check_every_call(tensors: Any) -> None:
 def test_blocks_are_read_and_written_across_tensors_of_any_shape(
     device: Any, part_blocks: int, monkeypatch: Any
 ) -> None:
-    for name in "blocks.PART_BLOCKS_MAX", "device.PART_BLOCKS_MAX":
-        monkeypatch.setattr(f"gossip.torch.{name}", part_blocks)
+    for name in "mixing.parts.PART_BLOCKS_MAX", "torch.device.PART_BLOCKS_MAX":
+        monkeypatch.setattr(f"gossip.{name}", part_blocks)
     torch.manual_seed(part_blocks)
     check_every_call(assorted_tensors(device))
 
@@ -168,21 +169,27 @@ def test_device_model_supports_tensors_on_several_devices(gpu: Gpu) -> None:
 
 
 def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
+    """Only a fence may wait. A selection of blocks takes one more upload, for its indices."""
     model = user_model(*trained_model(1, torch.device(gpu.kind, 0)), rule=Rule()).device
     subset = random_blocks(model.blocks)
     all_blocks = np.arange(model.blocks, dtype=np.int32)
-    model.sketch(0, 1)  # the first sketch uploads the random signs, which are then cached
+    read_now(model, subset, Quantity.SKETCH)  # the first sketch uploads the random signs, which are then cached
+
+    def rows(blocks: Any, width: int = 256) -> Any:
+        buffer = model.buffer(blocks.size * width).reshape(-1, width)
+        buffer[:] = 1.0
+        return buffer
+
     for call, uploads_downloads_waits in [
         (model.check, (0, 0, 0)),
-        (model.wait, (0, 0, 1)),
-        (lambda: model.sketch(0, model.blocks), (0, 1, 1)),
-        (lambda: model.sketch(0, model.blocks, with_squares=True), (0, 1, 1)),
-        (lambda: model.read([all_blocks], [all_blocks]), (0, 1, 1)),
-        (lambda: model.read([subset, all_blocks[::7]], [subset, all_blocks[::3]]), (1, 1, 1)),
-        (lambda: model.add(all_blocks, np.ones((all_blocks.size, 256), np.float32)), (1, 0, 0)),
-        (lambda: model.add(subset, np.ones((subset.size, 256), np.float32)), (2, 0, 0)),
-        (lambda: model.add_to_squares(subset, np.ones((subset.size, 256), np.float32)), (2, 0, 0)),
-        (model.wait, (0, 0, 1)),
+        (model.wait, (0, 0, gpu.kind == "mps")),
+        (lambda: model.start_read(all_blocks, Quantity.SKETCH, rows(all_blocks, 8)), (0, 1, 0)),
+        (lambda: model.start_read(subset, Quantity.SQUARES, rows(subset, 8)), (1, 1, 0)),
+        (lambda: model.start_read(subset, Quantity.VALUES, rows(subset)), (1, 1, 0)),
+        (lambda: model.add(all_blocks, rows(all_blocks)), (1, 0, 0)),
+        (lambda: model.add(subset, rows(subset)), (2, 0, 0)),
+        (lambda: model.scale_squares(subset, rows(subset, 8), rows(subset, 8)), (2, 0, 0)),
+        (lambda: model.fence()(blocking=False), (0, 0, gpu.kind == "mps")),
     ]:
         gpu.take_counts()
         call()
@@ -190,29 +197,48 @@ def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
 
 
 @pytest.mark.parametrize("with_moments", [False, True])
-def test_exchange_waits_for_device_four_times(gpu: Gpu, with_moments: bool) -> None:
-    """An exchange makes three reads, each of which uploads its block indices.
+def test_pipeline_never_waits_on_cuda_and_gives_the_cpus_result(gpu: Gpu, with_moments: bool) -> None:
+    """On CUDA, a copy is complete in a later turn of the pipeline. A turn on MPS waits for its own transfers."""
 
-    Both members then upload indices and changes for their parameters, which makes four more uploads. Averaging Adam's
-    second moments doubles these to eight.
-    """
-    models = [user_model(*trained_model(1, torch.device(gpu.kind, 0)), rule=Rule()).device for _ in range(2)]
-    a, b = (Replica(DeviceStore(model, seed), seed) for seed, model in enumerate(models))
-    for model in models:
-        model.add(np.arange(model.blocks, dtype=np.int32), 1e-3 * torch.randn(model.blocks, 256).numpy())
-    gpu.take_counts()
-    assert exchange(a, b, 0.4, with_square_means=with_moments)
-    assert gpu.take_counts() == (3 + (8 if with_moments else 4), 4, 4)
+    def exchange_in_turns(device: Any) -> Any:
+        loops = [trained_model(seed, device) for seed in (1, 2)]
+        models = [user_model(*loop, rule=Rule()).device for loop in loops]
+        a, b = (Replica(DeviceStore(model, seed, lambda: None), seed) for seed, model in enumerate(models))
+        for replica in a, b:
+            replica.coder.allow(np.arange(replica.store.blocks), np.float32(0.01))
+
+        def turns_until(copy: Any, replica: Replica) -> int:
+            for turns in itertools.count():
+                if copy.result.done():
+                    return turns
+                replica.store.pipeline.advance()
+            raise AssertionError
+
+        gpu.take_counts()
+        choice = a.choose(1, 0.4, with_square_means=with_moments)
+        assert turns_until(choice.copy, a) == (2 if device.type == "cuda" else 1)
+        offer = b.decode_offer(a.encode_offer(a.offer_chosen(choice)).body)
+        turns_until(copy := b.fetch_to_respond(offer, with_moments), b)
+        answer, statistics = b.respond(offer, copy=copy)
+        a.apply(1, a.decode_answer(1, b.encode_answer(answer).body))
+        for replica in a, b:
+            replica.store.pipeline.advance()
+        assert gpu.take_counts()[2] == (4 if device.type == "mps" else 0)
+        assert not statistics.failed and bool(statistics.momentum_mixed) == with_moments
+        gpu.synchronize()
+        return as_blocks([tensor for model, _ in loops for tensor in model.parameters()])
+
+    before = as_blocks([tensor for seed in (1, 2) for tensor in trained_model(seed, CPU)[0].parameters()])
+    expected = exchange_in_turns(CPU)
+    assert np.allclose(exchange_in_turns(torch.device(gpu.kind, 0)), expected, atol=1e-4)
+    assert 0.3 < (np.abs(expected - before) > 5e-4).any(1).mean() < 0.5
 
 
 def test_temporaries_do_not_grow_with_the_model(gpu: Gpu, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip.torch.device.DEVICE_SKETCHES_MAX", 1500)
-    tensors = [torch.randn(1024, 1024).to(torch.device(gpu.kind, 0)).T]
-    model = make_device_model(tensors)
-    expected = count_sketch(as_blocks(tensors))
-    gpu.take_counts()
+    monkeypatch.setattr("gossip.mixing.device_store.SKETCHED_BLOCKS", 1024)
+    model = make_device_model([torch.randn(1024, 1024).to(torch.device(gpu.kind, 0)).T])
     gpu.largest_bytes = 0
-    assert np.allclose(model.sketch(0, 4096), expected, atol=1e-4) and gpu.take_counts() == (1, 3, 1)
+    DeviceStore(model, 0)
     model.add(np.array([0, 4095], np.int32), np.ones((2, 256), np.float32))
     assert gpu.largest_bytes <= 2**20
 
@@ -225,7 +251,7 @@ def test_updates_below_16_bit_precision_accumulate(device: Any, dtype: Any) -> N
     change = torch.finfo(dtype).eps / 20
     for _ in range(10):
         model.add(blocks, np.full((150, 256), change, np.float32))
-    assert (model.read([blocks])[0] - 1).mean() == pytest.approx(10 * change, rel=0.03)
+    assert (read_now(model, blocks) - 1).mean() == pytest.approx(10 * change, rel=0.03)
     assert torch.get_rng_state().equal(state)
 
 
@@ -307,7 +333,7 @@ def test_float64_tensors_keep_their_precision(device: Any) -> None:
     mirror.copy[0] += 1.0
     mirror.sync()
     mirror.overwrite()
-    model.write(blocks, model.read([blocks])[0])
+    model.write(blocks, read_now(model, blocks))
     model.add(blocks, np.full((2, 256), 2.0**-40, np.float32))
     start[blocks] += 2.0**-40
     assert tensors[0].cpu().view(-1)[1:].equal(start.view(-1)[1:])
@@ -317,8 +343,8 @@ def second_moments_after_negative_update(model: Any, optimizer: Any) -> Iterator
     """Yield the second moments after a large negative update, first for a streamed model, then for a copied one."""
     streamed = user_model(model, optimizer, rule=Rule()).device
     blocks = np.arange(streamed.trained_blocks, dtype=np.int32)
-    streamed.add_to_squares(blocks, np.full((blocks.size, 256), -9.0, np.float32))
-    yield streamed.read([], [blocks])[0]
+    streamed.scale_squares(blocks, *np.zeros((2, blocks.size, 8), np.float32))
+    yield as_blocks([optimizer.state[parameter]["exp_avg_sq"] for parameter in model.parameters()])
     mirror = Mirror(user_model(model, optimizer).second_moments, blocks.size * 256)
     mirror.copy -= 9.0
     mirror.sync()
@@ -345,8 +371,8 @@ def test_16_bit_second_moments_are_rounded_without_bias(device: Any, dtype: Any,
     blocks = np.arange(0, 300, 2, dtype=np.int32)
     change = sign * torch.finfo(dtype).eps / 20
     for _ in range(10):
-        model.add_to_squares(blocks, np.full((150, 256), change, np.float32))
-    assert (model.read([], [blocks])[0] - 1.5).mean() == pytest.approx(10 * change, rel=0.03)
+        model.scale_squares(blocks, np.ones((150, 8), np.float32), np.full((150, 8), change, np.float32))
+    assert (as_blocks([moments["exp_avg_sq"]])[blocks] - 1.5).mean() == pytest.approx(10 * change, rel=0.03)
 
 
 def test_a_first_step_that_overflows_in_float16_leaves_no_nan(device: Any) -> None:
@@ -368,8 +394,8 @@ def test_second_moments_read_as_zero_before_the_first_step(device: Any) -> None:
     optimizer = torch.optim.Adam(layer.parameters())
     model = user_model(layer, optimizer, rule=Rule()).device
     blocks = random_blocks(model.blocks)
-    model.add_to_squares(blocks, np.ones((blocks.size, 256), np.float32))
-    assert not model.read([], [blocks])[0].any() and not optimizer.state
+    model.scale_squares(blocks, *np.ones((2, blocks.size, 8), np.float32))
+    assert not read_now(model, blocks, Quantity.SQUARES).any() and not optimizer.state
 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
@@ -387,9 +413,8 @@ def test_paged_moments_are_exchanged_beside_those_on_the_gpu(gpu: Gpu, is_stream
     if is_streamed:
         blocks = np.arange(11, dtype=np.int32)
         exchanged.device.check()
-        exchanged.device.add_to_squares(blocks, np.ones((11, 256), np.float32))
-        assert np.allclose(exchanged.device.sketch(0, 11, with_squares=True)[:, -1], expected.sum(1))
-        assert np.allclose(exchanged.device.read([], [blocks])[0], expected)
+        exchanged.device.scale_squares(blocks, *np.ones((2, 11, 8), np.float32))
+        assert np.allclose(read_now(exchanged.device, blocks, Quantity.SQUARES), Quantity.SQUARES.of(expected))
     else:
         mirror = Mirror(exchanged.second_moments, 11 * 256)
         mirror.copy += 1.0
@@ -423,7 +448,7 @@ def test_the_users_defaults_and_autocast_change_nothing(device: Any) -> None:
             model.wait()
             mirror.copy += 0.1
             mirror.sync()
-            return [model.sketch(0, 30), *model.read([blocks]), mirror.copy]
+            return [read_now(model, blocks, Quantity.SKETCH), read_now(model, blocks), mirror.copy]
 
     @contextlib.contextmanager
     def unusual_defaults() -> Iterator[None]:

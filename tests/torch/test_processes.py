@@ -64,3 +64,67 @@ def test_ranks_form_one_member_and_warn_when_waiting(forks: ForkServer, tmp_path
     ranks = [forks.start(RANK, tmp_path, rank) for rank in "01"]
     first, second = (rank.read_json() for rank in ranks)
     assert first == second and "all ranks must get there" in first[2]
+
+
+# One of two ranks with a peer, or as "peer" that peer. Collectives time out long before the first rank has joined.
+RANK_WITH_PEER = """
+import datetime, json, sys, time, torch, gossip.torch as gossip
+from pathlib import Path
+from gossip.loop import limits
+from gossip.torch import rank_updates
+name, size = sys.argv[1:]
+limits.STREAMED_ABOVE, limits.SMALL_MAX = 0 if size == "streamed" else 2**24, 0
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(64, 512), torch.nn.BatchNorm1d(512), torch.nn.Linear(512, 1))
+inner, ticket, sent = model, Path("ticket"), []
+if name != "peer":
+    store = torch.distributed.FileStore("store", 2)
+    torch.distributed.init_process_group("gloo", store=store, rank=int(name), world_size=2)
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    broadcast = rank_updates.broadcast_tensor
+    rank_updates.broadcast_tensor = lambda tensor, *rest: (sent.append(tensor.numel()), broadcast(tensor, *rest))
+    while not ticket.exists():
+        time.sleep(0.02)
+    torch.distributed.barrier()
+    torch.distributed.distributed_c10d._set_pg_timeout(datetime.timedelta(seconds=5))
+optimizer = torch.optim.Adam(model.parameters(), 1e-3)
+torch.manual_seed(len(name) + int(name == "1"))
+
+def loss():
+    time.sleep(2)  # three times
+    return float(model(torch.ones(4, 64)).mean())
+
+options = {"steps": 150} if name == "peer" else {"ticket": ticket.read_text(), "loss": loss}
+with gossip.join(model, optimizer, listen="tcp://127.0.0.1:0", folder=name, **options) as swarm:
+    if name == "peer":
+        Path("new").write_text(swarm.ticket), Path("new").rename(ticket)
+        while not Path("joined").exists():
+            swarm.members, time.sleep(0.02)
+    sent.clear()
+    differences, first_sent = [], None
+    while not swarm.is_over:
+        model(torch.randn(8, 64)).square().mean().backward()
+        optimizer.step(), optimizer.zero_grad(), time.sleep(0.02)
+        if name != "peer":
+            Path("joined").touch()
+            state = [inner[0].weight.data, optimizer.state[inner[0].weight]["exp_avg_sq"]]
+            first = [tensor.clone() for tensor in state]
+            [torch.distributed.broadcast(tensor, 0) for tensor in first]
+            differences.append(not all(map(torch.equal, state, first)))
+            first_sent = first_sent or sum(sent)
+    score = swarm.score(lambda: {"0": 1.0, "1": 3.0, "peer": 0.0}[name], 10)
+    digest = swarm.digest
+print(json.dumps([digest, score, inner[0].weight.sum().item(), any(differences), first_sent]), flush=True)
+"""
+
+
+@pytest.mark.parametrize("size", ["copied", "streamed"])
+def test_ranks_outwait_their_timeout_stay_equal_and_get_only_changes(
+    size: str, forks: ForkServer, tmp_path: Path
+) -> None:
+    """The first rank alone evaluates a model with buffers. The score covers the samples of both ranks."""
+    processes = [forks.start(RANK_WITH_PEER, tmp_path, name, size) for name in ("peer", "0", "1")]
+    peer, first, second = (process.read_json() for process in processes)
+    assert peer[0] and first == second and first[:3] == peer[:3] and peer[1] == pytest.approx(4 / 3)
+    have_differed, values_in_first_broadcast = first[3:]
+    assert not have_differed and values_in_first_broadcast < 64 * 512

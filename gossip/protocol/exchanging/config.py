@@ -25,6 +25,15 @@ class PaceConfig:
     # If the steps to a given loss fall with the power -a of the traffic, the run is shortest when exchanges take about
     # the share a of its time. Doubling the traffic saves 5 to 10 % of the steps, and more with non-IID data.
     cpu_share: float = 0.1
+    # The same for a streamed model, with any data. It can spend the whole budget, and little is gained near its end.
+    streamed_cpu_share: float = 0.075
+    # The most cores that a streamed model's exchanges keep busy beside the loop. They run one at a time, so with more
+    # they would queue up.
+    background_cores_max: float = 0.42
+    # The largest share of a streamed model in a node's own open exchanges. Their blocks take 4 bytes a value, and
+    # peers' offers half as much again. Messages of `in_flight_bytes` may be open anyway, up to the whole model.
+    in_flight_share: float = 1 / 3
+    in_flight_bytes: float = 16e6
     # The fixed CPU time of an exchange, relative to the time for processing the whole model
     # (analysis/bench/exchange_cost.py).
     fixed_share: float = 0.5
@@ -42,6 +51,9 @@ class PaceConfig:
     # If a cap or a link below this rate limits the exchanges, offers use a more compact encoding. At such rates, that
     # encoding costs at most 4 % of a core extra.
     compact_below_bytes_per_s: float = 2e6
+    # From this budget, in bits per parameter and step, a link carries the whole model in 20 steps. A streamed model's
+    # blocks are then offered by their age, because measuring their drift would cost the loop more than the exchanges.
+    unsurveyed_budget: float = 3.5 / 20
     # The pace changes only by at least this factor. With a lower value it would react to noise and fill the log.
     change_min: float = 1.3
     # Time between two updates of the pace. A changed request from the update rule triggers an update sooner.
@@ -76,8 +88,8 @@ class CongestionConfig:
     ours_target_s: float = 0.12
     theirs_target_s: float = 0.3
     # A node with a streamed model sends all its messages at the end of a step. Its target delay is therefore raised by
-    # the duration of a step, but by no more than this value. A higher value uses the connection better during long
-    # steps, but delays probes and other programs' traffic.
+    # the duration of a step, but by no more than this value. A higher value delays probes and other programs'
+    # traffic. The messages of longer steps are spread out (spreading.py).
     burst_max_s: float = 0.5
     # Size of the first exchanges, and the smallest exchange size into which a congestion window is divided. Smaller
     # exchanges would consist largely of headers.

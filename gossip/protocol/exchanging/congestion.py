@@ -20,10 +20,13 @@ from collections import deque
 
 from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
 from gossip.protocol.exchanging.packet_train import Arrival, PacketTrain
-from gossip.protocol.exchanging.queueing_delay import PEERS_MAX, QueueingDelay
+from gossip.protocol.exchanging.queueing_delay import PEERS_MAX, ROUNDING_ERROR_MAX_S, QueueingDelay
 from gossip.protocol.interface.bookkeeping import put_newest
 
-WINDOW_MAX_BYTES = 1 << 26
+WINDOW_MAX_BYTES = 1 << 30
+# A streamed model's round trips take several steps. So while its bursts are far from filling the link, its windows grow
+# by up to this factor in each round trip, instead of doubling.
+BURST_GROWTH_MAX = 32
 
 
 class CongestionWindow:
@@ -44,7 +47,9 @@ class CongestionWindow:
         self.is_congested = True
         self._busy_at = now
 
-    def on_trip(self, queue_s: float, size: float, in_flight: float, now: float, reserved: float = 0.0) -> None:
+    def on_trip(
+        self, queue_s: float, size: float, in_flight: float, now: float, reserved: float = 0.0, start_growth: float = 2
+    ) -> None:
         """Adjust the window after a completed exchange.
 
         The window doubles per round trip until a queue builds up. After that it uses additive increase and
@@ -59,6 +64,7 @@ class CongestionWindow:
             now: The current time in seconds.
             reserved: Bytes that count as in use even if they are not in flight. If the window limits the size of
                 exchanges, this is that size times the maximum number of open exchanges.
+            start_growth: The factor by which the window grows in a round trip, until a queue builds up.
         """
         config = self._config
         self._recent_delays.append(queue_s)
@@ -82,7 +88,7 @@ class CongestionWindow:
             change = config.gain * (growth * (1 - excess) - excess * self.bytes)
             self.bytes += min(1.0, size / self.bytes) * change
         elif is_over_half_in_use and queue_s < self._target_s:
-            self.bytes += size
+            self.bytes += (start_growth - 1) * size
         self.bytes = min(WINDOW_MAX_BYTES, max(config.window_min_bytes, self.bytes))
 
 
@@ -158,13 +164,15 @@ class CongestionWindows:
             if is_plausible
             else 2 * config.theirs_target_s
         )
-        # In `in_flight` and `reserved`, index 0 covers all peers and index 1 this peer. `lags[0]` is the offer's delay.
-        window.on_trip(peer_delay_s, size, in_flight[1], now, reserved[1])
-        if is_plausible:
-            self.local_window.on_trip(
-                max(0.0, self.queues.local_delay_s(now) - tolerated_delay_s), size, in_flight[0], now, reserved[0]
-            )
         offer_transmission_s = self.train.add(Arrival(peer, now - round_trip_s, lags[0]))
+        delay_s = max(self.queues.local_delay_s(now), self.queues.remote_delay_s(peer))
+        growth = min(BURST_GROWTH_MAX, max(2, self.burst_s / max(delay_s, ROUNDING_ERROR_MAX_S)))
+        growth = growth if self.train.is_complete else 2  # the first delays are the baseline, so they look like 0
+        # In `in_flight` and `reserved`, index 0 covers all peers and index 1 this peer. `lags[0]` is the offer's delay.
+        window.on_trip(peer_delay_s, size, in_flight[1], now, reserved[1], growth)
+        if is_plausible:
+            own_delay_s = max(0.0, self.queues.local_delay_s(now) - tolerated_delay_s)
+            self.local_window.on_trip(own_delay_s, size, in_flight[0], now, reserved[0], growth)
         if offer_transmission_s and is_plausible:
             self._on_packet_train(size, offer_transmission_s, now)
 

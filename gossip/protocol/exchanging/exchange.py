@@ -35,6 +35,8 @@ LATE_MAX = 64  # maximum number of timed-out exchanges that are remembered in ca
 # Number of answered offers that are remembered, so that a duplicate offer is not applied twice.
 ANSWERED_OFFERS_MAX = 512
 ANSWERING_MAX = 8  # maximum number of offers being answered concurrently; further offers are refused as BUSY
+# Replaces OPEN_MAX and ANSWERING_MAX for a streamed model, whose exchanges take a few steps and start many at a time.
+STREAMED_OPEN_MAX = 128
 ROUND_TRIPS_MAX = 64  # maximum number of peers whose round-trip times are stored
 
 
@@ -71,6 +73,7 @@ class Exchanges:
         bits: int = 4,
         key: bytes = b"",
         config: DeadlineConfig = DEFAULTS.deadlines,
+        is_streamed: bool = False,
     ) -> None:
         """Start with no open exchanges.
 
@@ -80,13 +83,20 @@ class Exchanges:
             bits: Bits per parameter in our offers. Peers choose their own.
             key: This node's public key.
             config: Timeouts and back-off.
+            is_streamed: Whether the model's blocks are copied and updated only between steps.
         """
+        self.open_max = STREAMED_OPEN_MAX if is_streamed else OPEN_MAX
+        self.answering_max = STREAMED_OPEN_MAX if is_streamed else ANSWERING_MAX
+        # The time that an exchange may wait for steps to end. It is added to the timeouts.
+        self.step_wait_s = 0.0
+        self.mixed_share = 0.0  # the shares of the model in all exchanges that were completed or answered
         self.completed = 0  # number of completed exchanges, including exchanges with a late answer
         # Number of exchanges that timed out, were refused or could not be decoded. An exchange with a late answer
         # counts as both failed and completed.
         self.failed = 0
         self.answered = 0
         self.blocks_offered = 0  # total number of blocks in the completed exchanges
+        self._is_streamed = is_streamed
         self._incarnation = incarnation
         self._next_id = first_id
         self._bits = bits
@@ -201,19 +211,23 @@ class Exchanges:
         """
         # An overdue exchange does not occupy a slot, so that a slow peer cannot block exchanges with other peers.
         slots_in_use = sum(
-            not exchange.given_up and now - exchange.began_at <= self._overdue_s
+            not exchange.given_up and now - exchange.began_at <= self._overdue_s + self.step_wait_s
             for exchange in self._initiated.values()
         )
-        if slots_in_use >= slots or len(self.open_partners()) >= OPEN_MAX:
+        if slots_in_use >= slots or len(self.open_partners()) >= self.open_max:
             return [Emit("exchange_skipped", {"why": "enough exchanges are open already", "open": slots})]
         exchange_id = self._next_id
         self._next_id += 1
         # Blocks whose answer is awaited are not offered again if a round trip takes longer than the time between two
         # exchanges. Without this rule, four nodes that offer their whole models every 4 steps diverge when an answer
         # takes 8 steps. With shorter round trips the rule has no effect.
-        skip_in_flight = self.round_trip_s > every_s or any(
-            not exchange.given_up and (now - exchange.began_at > every_s or not self.round_trip_s)
-            for exchange in self._initiated.values()
+        skip_in_flight = (
+            self._is_streamed
+            or self.round_trip_s > every_s
+            or any(
+                not exchange.given_up and (now - exchange.began_at > every_s or not self.round_trip_s)
+                for exchange in self._initiated.values()
+            )
         )
         timeout_s = self._timeout_s(self._round_trips.get(peer, self._overall_round_trip))
         self._initiated[exchange_id] = _Exchange(peer, fraction, now, now + timeout_s)
@@ -258,6 +272,7 @@ class Exchanges:
             return []
         self.completed += 1
         self.blocks_offered += event.blocks
+        self.mixed_share += event.offered
         self._backoffs.pop(exchange.peer, None)
         self._record_round_trip(exchange.peer, now - exchange.began_at)
         fields = {"id": event.exchange_id, "peer": exchange.peer.hex()[:8], **_block_counts(event)}
@@ -328,7 +343,7 @@ class Exchanges:
         key = (peer, header.incarnation, header.number)
         if key in self._answered_offers or (peer, header.number) in self._offers_being_answered:
             return [self._dropped_event("offer", peer, header.number)]
-        if not is_ready or is_busy or len(self._offers_being_answered) >= ANSWERING_MAX:
+        if not is_ready or is_busy or len(self._offers_being_answered) >= self.answering_max:
             return self._refuse(peer, header.number, "BUSY" if is_ready else "NOT_READY")
         put_newest(self._answered_offers, key, None, ANSWERED_OFFERS_MAX)
         self._offers_being_answered[peer, header.number] = header, lag(header.sent_at, now)
@@ -356,6 +371,7 @@ class Exchanges:
         exchange_id = event.exchange_id
         header, offer_lag = self._offers_being_answered.pop((peer, exchange_id))
         self.answered += 1
+        self.mixed_share += event.offered
         # Echo the offer's incarnation, so that the peer can recognise an answer to an offer from before its restart.
         answer = Header(PayloadKind.ANSWER, header.incarnation, exchange_id, step, stamp(now), offer_lag)
         fields = {"peer": peer.hex()[:8], "id": exchange_id, **_block_counts(event)}
@@ -415,7 +431,8 @@ class Exchanges:
     def _timeout_s(self, trip: SmoothedTime) -> float:
         """Returns how long to wait for an answer."""
         config = self._config
-        return min(config.max_s, max(config.min_s, trip.timeout_estimate_s)) if trip.mean_s else config.first_s
+        timeout_s = min(config.max_s, max(config.min_s, trip.timeout_estimate_s)) if trip.mean_s else config.first_s
+        return timeout_s + self.step_wait_s
 
     def _update_round_trip(self) -> None:
         trips = [trip.mean_s for trip in self._round_trips.values()]

@@ -15,11 +15,13 @@ from typing import Protocol
 
 from gossip.protocol.exchanging.config import ExchangeConfig
 from gossip.protocol.exchanging.congestion import CongestionWindows
-from gossip.protocol.exchanging.controller import Decision, Measurements, decide, min_steps_for_cpu_budget
+from gossip.protocol.exchanging.controller import Decision, Measurements, decide, for_packet_train
 from gossip.protocol.exchanging.exchange import OPEN_MAX, OPEN_MIN, Exchanges
 from gossip.protocol.exchanging.momentum import MOMENTUM_COST, momentum_steps_max
 from gossip.protocol.exchanging.packet_train import TRAIN_LENGTH
+from gossip.protocol.exchanging.pipeline_costs import PipelineCosts
 from gossip.protocol.exchanging.queueing_delay import lag
+from gossip.protocol.exchanging.spreading import Spreading
 from gossip.protocol.exchanging.token_bucket import TokenBucket
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.events import Effect, Emit
@@ -28,7 +30,7 @@ from gossip.protocol.interface.wire_events import LinkDown
 
 # The trainer reports its step count at least this often, because the run's progress is computed from these reports.
 REPORT_S = 0.5
-LONG_STEP_S = 0.1  # if a step takes longer than this, several small exchanges may start during one step
+STEP_WAITS = 5  # an exchange of a streamed model may wait for this many steps to end, counting both sides
 WEIGHT_MIN = 1e-6  # sampling weight of a peer whose congestion window is full
 RETRY_S = 0.001  # the shortest wait before the token bucket is asked again
 # The average step time is reset if steps become this many times faster. This discards the first step of a PyTorch loop,
@@ -82,12 +84,11 @@ class Pacing:
         self._is_streamed = settings.is_streamed
         thresholds = settings.thresholds
         self._config = thresholds.pace
-        if settings.is_streamed:  # its exchanges always use the whole budget, and the largest one would be too costly
-            self._config = replace(self._config, cpu_share=self._config.cpu_share / 2)
         self._small_exchange_bytes = thresholds.congestion.small_exchange_bytes
         self._busy_queue_s = thresholds.congestion.ours_target_s
         self._burst_max_s = thresholds.congestion.burst_max_s if settings.is_streamed else 0.0
         self.bucket = TokenBucket(settings.upload_bytes_per_s, thresholds.congestion)
+        self.spreading = Spreading()
         self.windows = CongestionWindows(thresholds.congestion)
         self.measurements = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s)
         self._fixed_every_steps = None if settings.is_interval_auto else settings.every_steps
@@ -96,13 +97,16 @@ class Pacing:
         self._momentum_steps_max = momentum_steps_max(
             settings.average_momentum, settings.momentum, settings.scales_rate, self._config
         )
-        self.shares_second_moments = settings.has_second_moments and settings.average_momentum != "off"
+        self._averages_moments = settings.average_momentum != "off"
+        self._has_second_moments = settings.has_second_moments
         self._offers_since_moments = 0  # offers sent since the last one with optimizer moments
-        self.decision = Decision(
+        with_momentum = settings.every_steps <= self._momentum_steps_max
+        self.decision = self._logged_decision = Decision(
             every_steps=settings.every_steps,
             blocks=settings.blocks,
             slots=self._window_slots,
-            with_momentum=settings.every_steps <= self._momentum_steps_max,
+            with_momentum=with_momentum,
+            projects_momentum=self._averages_moments and not with_momentum,
         )
         self._exchanges = exchanges
         self._min_offer_bytes = settings.bits / 8 * settings.parameters  # lower bound for a whole-model offer
@@ -112,7 +116,8 @@ class Pacing:
         self._parameters = settings.parameters
         # The total time lost to exchanges, and the number of finished exchanges, at the last measurement.
         self._previous_cpu_s_and_count: tuple[float, int] | None = None
-        self._cpu_per_exchange_s = 0.0
+        self._cpu_per_exchange_s = self._background_s = 0.0
+        self._pipeline_costs = PipelineCosts()
         self._was_link_measured = False  # whether the bandwidth was known at the last decision
         self._report_period = initial_report_period(settings.every_steps)  # steps between the trainer's reports
         self._last_exchange_step = 0
@@ -129,14 +134,7 @@ class Pacing:
     @property
     def link_bytes_per_s(self) -> float:
         """The upload cap or, if the connection is congested, its measured speed. Infinite if neither limit applies."""
-        return self._bytes_per_s(self.windows.is_congested)
-
-    @property
-    def budget(self) -> float:
-        """Bits per parameter and step that the cap and the congestion windows allow; infinite without a limit."""
-        step_s = self.measurements.step_s
-        bytes_per_s = self._bytes_per_s(self.decision.is_bandwidth_limited)
-        return 8 * bytes_per_s * step_s / self._parameters if step_s * self._parameters > 0 else math.inf
+        return min(self.bucket.bytes_per_s, self._window_bytes_per_s if self.windows.is_congested else math.inf)
 
     @property
     def is_measuring_link(self) -> bool:
@@ -144,24 +142,27 @@ class Pacing:
         return self._sends_packet_train and not self._was_link_measured
 
     @property
-    def slots(self) -> int:
-        """How many exchanges may be open now."""
-        return TRAIN_LENGTH if self.is_measuring_link else self.decision.slots
+    def current(self) -> Decision:
+        """The decision that applies to the next offer."""
+        if not self.is_measuring_link:
+            return self.decision
+        return for_packet_train(self.decision, self._small_exchange_bytes / self._full_exchange_bytes)
 
-    def _bytes_per_s(self, is_window_full: bool) -> float:
-        """Returns the upload rate that the cap allows. With `is_window_full`, the congestion windows limit it too.
+    @property
+    def _window_bytes_per_s(self) -> float:
+        """The upload rate that the congestion windows allow.
 
         A window counts our offers and the answers that we receive. This total approximates our upload, because we send
         about as many answers as we receive.
         """
-        if not (is_window_full and self._exchanges.round_trip_s):
-            return self.bucket.bytes_per_s
-        return min(self.bucket.bytes_per_s, self.windows.total_bytes / self._exchanges.round_trip_s)
+        round_trip_s = self._exchanges.round_trip_s
+        return self.windows.total_bytes / round_trip_s if round_trip_s else math.inf
 
     # -- Inputs --------------------------------------------------------------------------------------
 
     def on_steps(self, report: ev.StepsDone, now: float) -> list[Effect]:
         """Handles a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
+        self.spreading.on_step(self.decision.spread_s, now)
         if report.steps - self._last_exchange_step >= self.decision.every_steps:
             self.wants_exchange = True
             self._exchanges_in_interval = 0
@@ -219,9 +220,9 @@ class Pacing:
         is_measurement_pending = self.is_measuring_link and self._exchanges.round_trip_s > 0
         if is_measurement_pending and (self._exchanges.open_partners() or self._is_link_measured):
             return False  # another small offer would hold a slot for a whole round trip
-        if not self.decision.is_bandwidth_limited and not self.bucket.has_cap:
+        if not (self.decision.is_bandwidth_limited or self.bucket.has_cap):
             return True
-        if len(self._exchanges.open_partners()) >= self.slots:
+        if len(self._exchanges.open_partners()) >= self.current.slots:
             return False
         if self.bucket.has_cap:
             reserved_bytes = self._exchanges.share_being_encoded * self._offer_bytes * self._momentum_cost
@@ -238,29 +239,20 @@ class Pacing:
         )
 
     def share_to_offer(self, peer: bytes) -> float:
-        """Returns the share of the model to offer to `peer` now.
-
-        On a slow connection, the share adapts to the congestion windows immediately, not only at the next decision.
-        """
-        blocks = self.decision.blocks
+        """Returns the decision's size, or less if a congestion window has shrunk since, or that of `peer` is small."""
+        blocks = self.current.blocks
         window = self.windows.peer_window(peer)
-        if self._fixed_blocks is not None:
+        if self._fixed_blocks is not None or self.is_measuring_link:
             return blocks
-        if self.is_measuring_link:
-            return min(blocks, self._small_exchange_bytes / self._full_exchange_bytes)
         if self.decision.is_bandwidth_limited:
-            max_fraction = blocks if self.bucket.has_cap else min(1.0, self._config.change_min * blocks)
-            blocks = min(max_fraction, self.windows.local_window.bytes / self._window_slots / self._full_exchange_bytes)
+            blocks = min(blocks, self.windows.local_window.bytes / self._window_messages / self._full_exchange_bytes)
         elif not window.is_congested:
             return blocks
         return min(blocks, window.bytes / self._open_exchanges_per_peer / self._full_exchange_bytes)
 
-    def sends_optimizer_state(self, report: ev.StepsDone) -> bool:
-        """Returns whether the next offer should carry optimizer state: momentum, or Adam's factored second moments."""
-        are_second_moments_due = (
-            self.shares_second_moments and (self._offers_since_moments + 1) * report.second_moments >= 1.0
-        )
-        return are_second_moments_due or self.decision.with_momentum
+    def sends_optimizer_state(self) -> bool:
+        """Returns whether it is the next offer's turn to carry momentum, or Adam's factored second moments."""
+        return self.decision.with_momentum or (self._offers_since_moments + 1) * self.decision.second_moments >= 1.0
 
     def partner_weight(self, peer: bytes) -> float:
         """Returns the sampling weight of `peer` as a partner, at most 1.
@@ -281,16 +273,14 @@ class Pacing:
     def on_tried(self, effects: list[Effect], steps: int) -> list[Effect]:
         """Records an attempt to begin an exchange at step `steps`, and returns its `effects` unchanged.
 
-        Normally, the next attempt waits for a later report of the trainer. If steps are long and low bandwidth keeps
-        exchanges small, further attempts follow immediately, until the small exchanges add up to one exchange of the
-        desired size.
+        Further attempts follow until the decision's `offers` have begun, and then wait for the trainer's report.
         """
         self.wants_exchange = False
         for offer in (effect for effect in effects if isinstance(effect, ev.PickBlocks)):
             self._offers_since_moments = 0 if offer.with_momentum else self._offers_since_moments + 1
             self._last_exchange_step = steps
             self._exchanges_in_interval += 1
-            self.wants_exchange = self._exchanges_in_interval < self._max_exchanges_per_interval()
+            self.wants_exchange = self._exchanges_in_interval < self.current.offers
         return effects
 
     def next_deadline(self) -> float:
@@ -305,9 +295,12 @@ class Pacing:
 
         Fewer, larger exchanges are used if the fixed overhead of each exchange would otherwise dominate.
         """
-        if self._is_streamed:
-            return OPEN_MIN
         return max(OPEN_MIN, min(OPEN_MAX, int(self.windows.local_window.bytes / self._small_exchange_bytes)))
+
+    @property
+    def _window_messages(self) -> int:
+        """Like `_window_slots`, but counts each of the messages into which a streamed model's exchange is divided."""
+        return self._window_slots * (int(self.decision.offers) if self._is_streamed else 1)
 
     @property
     def _is_link_measured(self) -> bool:
@@ -322,26 +315,10 @@ class Pacing:
         """Returns whether an answer to the packet train is so late that a message must have been lost."""
         return 0 < (TRAIN_LENGTH + 1) * self._exchanges.round_trip_s < self._exchanges.longest_wait_s(now)
 
-    def _max_exchanges_per_interval(self) -> float:
-        """Returns how many exchanges may start per interval of `every_steps` steps.
-
-        This is normally 1. If steps are long and low bandwidth keeps exchanges small, it is higher, within the CPU
-        budget.
-        """
-        pace = self.decision
-        measurements = self.measurements
-        if self.is_measuring_link:
-            return TRAIN_LENGTH
-        if not pace.is_bandwidth_limited or measurements.step_s <= LONG_STEP_S:
-            return 1.0
-        limit_by_update_rule = pace.aim * pace.every_steps / pace.blocks
-        min_steps_per_exchange = min_steps_for_cpu_budget(measurements, pace.blocks, 1.0, self._config)
-        return min(limit_by_update_rule, pace.every_steps / max(1e-9, min_steps_per_exchange))
-
     @property
     def _open_exchanges_per_peer(self) -> int:
         """The number of open exchanges per peer, if peers are chosen uniformly."""
-        return math.ceil(self._window_slots / max(1, self.windows.peers))
+        return math.ceil(self._window_messages / max(1, self.windows.peers))
 
     @property
     def _momentum_cost(self) -> float:
@@ -355,7 +332,7 @@ class Pacing:
         lags = event.header.lag, lag(event.header.sent_at, now)
         size, bytes_to_all_peers, bytes_to_peer = (part * self._full_exchange_bytes for part in (share, *shares))
         reserved = (
-            (self._window_slots * size, self._open_exchanges_per_peer * size)
+            (self._window_messages * size, self._open_exchanges_per_peer * size)
             if self.decision.is_bandwidth_limited
             else (0.0, 0.0)
         )
@@ -372,13 +349,18 @@ class Pacing:
     def _has_outgrown_measurements(self) -> bool:
         """Returns whether the round trip or a window that limits the pace has changed markedly since the decision."""
         old = self.measurements
-        if self.decision.limit == Limit.LINK and not old.is_link_slow:
+        if self.decision.limit == Limit.LINK and not self.windows.is_congested:
             return not self._are_close(old.window_bytes, self.windows.total_bytes)
         round_trip_s = self._exchanges.round_trip_s
         is_round_trip_relevant = old.headroom > 1 and not old.is_link_slow and round_trip_s > old.step_s
         return is_round_trip_relevant and not self._are_close(old.round_trip_s + old.queue_s, round_trip_s)
 
-    def _measure(self, report: ev.StepsDone, now: float) -> None:
+    def _measure_cpu(self, report: ev.StepsDone) -> None:
+        if self._is_streamed:
+            self._cpu_per_exchange_s, self._background_s = self._pipeline_costs.update(
+                report, self._exchanges.mixed_share
+            )
+            return
         finished_count = self._exchanges.completed + self._exchanges.answered
         if self._previous_cpu_s_and_count is not None and finished_count > self._previous_cpu_s_and_count[1]:
             cost = (report.lost_s - self._previous_cpu_s_and_count[0]) / (
@@ -387,10 +369,15 @@ class Pacing:
             full_model_cpu_s = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
             self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, full_model_cpu_s / self._momentum_cost)
         self._previous_cpu_s_and_count = (report.lost_s, finished_count)
+
+    def _measure(self, report: ev.StepsDone, now: float) -> None:
+        self._measure_cpu(report)
         self._was_link_measured = self._is_link_measured
-        self.windows.burst_s = min(self._burst_max_s, report.step_s)
+        # Messages that are spread out queue only once the link is nearly full, so they need an earlier signal.
+        self.windows.burst_s = min(self._burst_max_s / (2 if self.decision.spread_s else 1), report.step_s)
         if self._is_streamed:
             self.bucket.allow_bursts(report.step_s)
+            self._exchanges.step_wait_s = STEP_WAITS * report.step_s
         queues = self.windows.queues
         queue_s = min(self._exchanges.round_trip_s, queues.local_delay_s(now) + queues.median_remote_delay_s())
         # A pause in a user's PyTorch loop looks like one long step, so the average below is clipped to recover quickly.
@@ -399,20 +386,27 @@ class Pacing:
             step_s=self._average(self.measurements.step_s, report.step_s),
             step_cpu_s=self._average(min(self.measurements.step_cpu_s, 1.5 * step_cpu_s), step_cpu_s),
             exchange_cpu_s=self._cpu_per_exchange_s,
+            background_s=self._background_s,
             sync_s=report.sync_s,
             round_trip_s=self._exchanges.round_trip_s - queue_s,
             queue_s=queue_s,
             full_exchange_bytes=self._offer_bytes + self._answer_bytes,
             cap_bytes_per_s=self.bucket.bytes_per_s,
             burst_s=self.bucket.depth_s if self._is_streamed else 0.0,
+            queue_max_s=self._burst_max_s or math.inf,
             window_bytes=self.windows.total_bytes,
             is_link_slow=self.windows.is_congested or self._is_streamed,
             link_bytes_per_s=self.link_bytes_per_s,
+            window_bytes_per_s=self._window_bytes_per_s,
             slots_max=self._window_slots,
             share=report.share,
             headroom=report.headroom,
             heterogeneity=report.heterogeneity,
             is_rate_scaled=self._scales_rate,
+            parameters=self._parameters,
+            is_streamed=self._is_streamed,
+            averages_moments=self._averages_moments,
+            second_moments=report.second_moments * self._has_second_moments,
             # Hysteresis: once momentum is being averaged, raise the limit, so that averaging is not switched on and off
             # every second.
             momentum_steps_max=int(
@@ -423,23 +417,27 @@ class Pacing:
     def _reassess(self, now: float) -> list[Effect]:
         """Makes a new decision. Its interval and size take effect only if they differ markedly."""
         proposal = decide(self.measurements, self._fixed_every_steps, self._fixed_blocks, self._config)
-        current = self.decision
+        current = self._logged_decision
         is_same = (
             (proposal.is_bandwidth_limited, proposal.with_momentum)
             == (current.is_bandwidth_limited, current.with_momentum)
             and self._are_close(proposal.every_steps, current.every_steps)
             and self._are_close(proposal.blocks, current.blocks)
+            and (not self._is_streamed or self._are_close(proposal.offers, current.offers))
         )
-        self.decision = (
-            replace(proposal, every_steps=current.every_steps, blocks=current.blocks) if is_same else proposal
-        )
+        self.decision = proposal
+        # Where the link or a streamed model's budget is the limit, the pace follows it exactly.
+        if is_same and not self._is_streamed and proposal.limit != Limit.LINK:
+            self.decision = replace(proposal, every_steps=current.every_steps, blocks=current.blocks)
         effects = self._set_report_period()
         if is_same:
             return effects
+        self._logged_decision = proposal
         fields = {
             "every_steps": proposal.every_steps,
             "blocks": round(proposal.blocks, 4),
             "slots": proposal.slots,
+            "offers": math.ceil(proposal.offers),
             "limit": proposal.limit.name.lower(),
             "is_compact": proposal.is_compact,
             "why": proposal.why,

@@ -370,6 +370,7 @@ class PickBlocks:
     turn: Turn | None = None
     with_square_means: bool = False  # send the means of Adam's second moments, even without `with_momentum`
     is_compact: bool = False  # use the encoding that takes fewer bytes but more CPU time
+    by_age: bool = False  # choose a streamed model's blocks without measuring their drift
 
 
 @dataclass(frozen=True, slots=True)

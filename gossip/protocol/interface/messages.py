@@ -36,8 +36,8 @@ CONTROL_BYTES_MAX = 65_536
 HEADER_BYTES_MAX = 256
 BODY_BYTES_MAX = 1 << 20
 # Length of a link's send queue. libzmq counts messages instead of bytes, so a link buffers at most this many bodies.
-# When the queue is full, `send` returns False. 32 lets a burst of small messages through.
-SEND_QUEUE_MESSAGES_MAX = 32
+# When the queue is full, `send` returns False. A streamed model sends all of a step's messages in one burst.
+SEND_QUEUE_MESSAGES_MAX = 64
 CHUNKS_MAX = 100_000  # maximum number of chunks in a data set
 # Size limits of the fields of `Status` that describe a user's model.
 UNFROZEN_BYTES_MAX = 64

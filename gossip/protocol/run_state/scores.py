@@ -21,9 +21,7 @@ from gossip.protocol.members.membership import Membership
 Counts = dict[int, tuple[int, int]]
 """Maps each class to (correct predictions, held-out samples)."""
 
-STATUSES_PER_BURST = (
-    SEND_QUEUE_MESSAGES_MAX // 2
-)  # maximum number of statuses per burst; they must fit in the send queue
+STATUSES_PER_BURST = SEND_QUEUE_MESSAGES_MAX // 4  # at most, so that they fit in the send queue
 
 
 class Scores:
