@@ -242,7 +242,6 @@ SPEEDUP = Benchmark(
 RECIPES = Benchmark(
     name="recipes",
     module="harness.tasks.recipes.runner",
-    seeds=(41,),
     heading="recipe, machines",
     lines={
         f"`{recipe}`, {members}": {"recipe": recipe, "members": members} | ({"method": "alone"} if members == 1 else {})
