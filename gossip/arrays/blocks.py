@@ -87,7 +87,7 @@ class LeafBlocks:
                     _update(self._leaves, part, _sum, rows)
                 else:
                     offset = self._rng.integers(NOISE_PERIOD)
-                    noise = self._noise[offset : offset + rows.size].reshape(rows.shape) * np.float32(
+                    noise: Any = self._noise[offset : offset + rows.size].reshape(rows.shape) * np.float32(
                         _epsilon(dtype) / 2
                     )
                     _update(self._leaves, part, _noisy_sum, rows, noise)

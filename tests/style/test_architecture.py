@@ -55,7 +55,7 @@ MAY_IMPORT = {
     "history util",
     "loop_simulation": "api loop mixing sim spec",
     "arrays": "api codec kernels loop loop_simulation mixing observe rule sim ui",
-    "keras": "arrays loop observe rule",
+    "keras": "arrays loop mixing observe rule torch",
     "torch": "codec kernels loop loop_simulation mixing protocol rule api sim ui util",
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
