@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip.arrays import jax_parts
+from gossip.arrays.jax_parts import JaxParts
 from gossip.arrays.layout import AveragedState, FlatLeaves
 from gossip.arrays.moments import LOWER_BOUND_FACTOR
 from gossip.codec.interface import Blocks, Vector
@@ -38,7 +38,12 @@ class LeafBlocks:
         self._starts = np.array(leaves.starts, np.int64)
         self._ends = self._starts + leaves.sizes
         self._reads: list[tuple[Any, Vector]] = []  # JAX arrays since the last fence, and the rows to add them to
+        self._jax = JaxParts()
         self.begin(0)
+
+    @property
+    def compile_s(self) -> float:
+        return self._jax.compile_s
 
     def begin(self, seed: int) -> None:
         self._rng = np.random.default_rng(seed)
@@ -61,7 +66,7 @@ class LeafBlocks:
             first, column = divmod(part.span_in_blocks.start, BLOCK)
             rows = out[first : -(-part.span_in_blocks.stop // BLOCK)]
             if (array := leaves.jax_array(part.tensor)) is not None:
-                self._reads.append((jax_parts.start_read(array, part, quantity), rows))
+                self._reads.append((self._jax.start_read(array, part, quantity), rows))
                 continue
             values = leaves.read_part(part).reshape(-1, part.width).astype(np.float32, copy=False)
             if part.width < BLOCK:
@@ -84,26 +89,28 @@ class LeafBlocks:
             for part in self._parts(blocks, self._leaves):
                 rows = _rows_of(change, part)
                 if (dtype := self._leaves.dtype(part.tensor)).itemsize >= 4:
-                    _update(self._leaves, part, _sum, rows)
+                    self._update(self._leaves, part, _sum, rows)
                 else:
                     offset = self._rng.integers(NOISE_PERIOD)
                     noise: Any = self._noise[offset : offset + rows.size].reshape(rows.shape) * np.float32(
                         _epsilon(dtype) / 2
                     )
-                    _update(self._leaves, part, _noisy_sum, rows, noise)
+                    self._update(self._leaves, part, _noisy_sum, rows, noise)
 
     def scale_squares(self, blocks: Blocks, factors: Vector, offsets: Vector) -> None:
         if (squares := self._state.squares) is not None:
             operands = factors.repeat(GROUP, 1), offsets.repeat(GROUP, 1)
             for part in self._parts(blocks, squares):
-                _update(squares, part, _scaled, *(_rows_of(rows, part) for rows in operands), beside=self._state.firsts)
+                self._update(
+                    squares, part, _scaled, *(_rows_of(rows, part) for rows in operands), beside=self._state.firsts
+                )
 
     def write(self, blocks: Blocks, values: Vector) -> None:
         trained = self._leaves.trained
         for part in self._parts(blocks, self._leaves):
             is_variance = part.tensor > trained and (part.tensor - trained) % 2 == 1
             rows = _rows_of(values, part)
-            _update(self._leaves, part, _replaced, np.maximum(rows, 0) if is_variance else rows)
+            self._update(self._leaves, part, _replaced, np.maximum(rows, 0) if is_variance else rows)
 
     def _parts(self, blocks: Blocks, leaves: FlatLeaves) -> Iterator[Part]:
         """Locate blocks in the model, or in moments, which have only its trained leaves."""
@@ -130,21 +137,25 @@ class LeafBlocks:
             else:
                 leaves.replace(index + 1, widened.reshape(array.shape).astype(array.dtype))
 
-
-def _update(
-    leaves: FlatLeaves, part: Part, combine: Callable[..., Any], *operands: Vector, beside: FlatLeaves | None = None
-) -> None:
-    """Replace a part's values by `combine(xp, values, *operands)`. The values of `beside` are a further operand."""
-    index = part.tensor
-    array = leaves.jax_array(index)
-    other = beside and beside.jax_array(index)
-    if array is not None and (other is None) == (beside is None):
-        own = array if leaves.is_private(index) else array.copy()  # the user may still hold the array
-        leaves.replace(index, jax_parts.update(own, part, combine, *operands, beside=other))
-        return
-    old, *others = (source.read_part(part).reshape(-1, part.width) for source in filter(None, (leaves, beside)))
-    old, *others = (rows.astype(np.float32) if rows.itemsize < 4 else rows for rows in (old, *others))
-    leaves.write_part(part, combine(np, old, *operands, *others).reshape(-1))
+    def _update(
+        self,
+        leaves: FlatLeaves,
+        part: Part,
+        combine: Callable[..., Any],
+        *operands: Vector,
+        beside: FlatLeaves | None = None,
+    ) -> None:
+        """Replace a part's values by `combine(xp, values, *operands)`. Those of `beside` are a further operand."""
+        index = part.tensor
+        array = leaves.jax_array(index)
+        other = beside and beside.jax_array(index)
+        if array is not None and (other is None) == (beside is None):
+            own = array if leaves.is_private(index) else array.copy()  # the user may still hold the array
+            leaves.replace(index, self._jax.update(own, part, combine, *operands, beside=other))
+            return
+        old, *others = (source.read_part(part).reshape(-1, part.width) for source in filter(None, (leaves, beside)))
+        old, *others = (rows.astype(np.float32) if rows.itemsize < 4 else rows for rows in (old, *others))
+        leaves.write_part(part, combine(np, old, *operands, *others).reshape(-1))
 
 
 def _rows_of(rows: Vector, part: Part) -> Vector:

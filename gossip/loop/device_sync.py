@@ -128,8 +128,8 @@ class DeviceSync(LoopSteps):
         if self.pipeline.is_idle or not may_touch_tensors():
             return
         self._device.wait()
-        started_at = self.clock()
+        started_at = self.clock() - self._device.compile_s
         self._device.check()
         with ctrl_c_deferred():
             self.pipeline.advance()
-        self.exchange_cpu.loop_s += self.clock() - started_at
+        self.exchange_cpu.loop_s += self.clock() - self._device.compile_s - started_at

@@ -67,6 +67,10 @@ class DeviceModel(Protocol):
     is_bfloat16: bool  # every tensor is bfloat16
     has_second_moments: bool  # the optimizer is Adam or AdamW
 
+    @property
+    def compile_s(self) -> float:
+        """The time that the methods have spent compiling. It does not recur, so it is no cost of an exchange."""
+
     def begin(self, seed: int) -> None:
         """Prepare the model for averaging with peers. `seed` seeds the stochastic rounding."""
 

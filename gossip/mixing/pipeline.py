@@ -249,7 +249,7 @@ class Pipeline:
             self._recycle(read.buffer)
 
     def _drop_spare_buffer(self) -> None:
-        """Free one of the buffers that this step has not needed, so that the memory follows the traffic down."""
+        """Free one of the buffers that this step has not needed, so that a burst does not hold memory for good."""
         sizes = [size for size, buffers in list(self._free_buffers.items()) if len(buffers) > SPARE_BUFFERS]
         if sizes:
             self._free_buffers[max(sizes)].pop(0)

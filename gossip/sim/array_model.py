@@ -22,6 +22,7 @@ class ArrayModel:
             They then arrive a step late, as from a GPU.
     """
 
+    compile_s = 0.0
     resolution = float(np.finfo(np.float32).eps)
     is_bfloat16 = False
 

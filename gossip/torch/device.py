@@ -73,6 +73,7 @@ class TorchModel:
         self.resolution = max(torch.finfo(tensor.dtype).eps for tensor in tensors.all())
         self.is_bfloat16 = all(tensor.dtype == torch.bfloat16 for tensor in tensors.all())
         self.has_second_moments = find_moments is not None
+        self.compile_s = 0.0
         self._transfers = Transfers()
         self._cpu_scratch = np.empty(0, np.float32)
         self.changed_squares: Mask | None = None  # if set, `scale_squares` marks its blocks here

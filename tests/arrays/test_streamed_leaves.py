@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from typing import Any
 
 import numpy as np
@@ -85,3 +88,42 @@ def test_running_variance_grows_with_the_shift_of_its_mean(xp: Any) -> None:
     change[0, :4] = 2, 0, 0, -5
     device.add(np.ones(1, np.int32), change)
     assert leaves.tree()["var"].tolist() == [5.0, 0.5] and not leaves.first_non_finite()
+
+
+@pytest.mark.slow
+def test_only_the_first_read_of_a_shape_counts_as_compiling() -> None:
+    device = streamed(random_leaves(pytest.importorskip("jax.numpy"), 0))[2]
+    read_now(device, SELECTIONS[0])
+    compile_s = device.compile_s
+    read_now(device, SELECTIONS[0])
+    assert device.compile_s == compile_s > 0
+
+
+SHARDED_UPDATE = """
+import jax, numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+from gossip.arrays import blocks, jax_parts
+from gossip.mixing.device_model import Quantity
+from gossip.mixing.parts import Part
+
+values = np.arange(2**20, dtype=np.float32).reshape(1024, 1024)
+part = Part(0, 256, 2**20, slice(0, 1024), np.array([0, 5, 2000, 4094]))
+change, parts = np.ones((4, 256), np.float32), jax_parts.JaxParts()
+expected = values.reshape(-1, 256).copy()
+expected[1 + part.rows] += change
+for spec in PartitionSpec("d"), PartitionSpec(None, "d"):
+    array = jax.device_put(values, NamedSharding(Mesh(np.array(jax.devices()), ("d",)), spec))
+    update = jax_parts._compiled(jax_parts._update, blocks._sum, False, array.sharding)
+    assert update.lower(part.starts, array, None, change).compile().memory_analysis().temp_size_in_bytes < 2**17
+    updated = parts.update(array, part, blocks._sum, change)
+    assert updated.sharding.spec == spec and np.array_equal(updated.reshape(-1, 256), expected)
+    assert np.array_equal(parts.start_read(updated, part, Quantity.VALUES), expected[1 + part.rows])
+assert jax_parts._compiled.cache_info().currsize == 4  # the functions whose memory was checked are those that ran
+"""
+
+
+@pytest.mark.slow
+def test_sharded_leaf_is_updated_without_being_gathered() -> None:
+    pytest.importorskip("jax")
+    four_devices = {"XLA_FLAGS": "--xla_force_host_platform_device_count=4", "JAX_PLATFORMS": "cpu"}
+    subprocess.run([sys.executable, "-c", SHARDED_UPDATE], env=os.environ | four_devices, check=True, timeout=120)
