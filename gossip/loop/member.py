@@ -506,9 +506,10 @@ class LoopMember:
             outcome = self._load_final_model(self._trainer.load_final_model(self._node))
             yield 1 if outcome is None else outcome.models
             return
+        earlier_members = set(self._node.members)
         with self._trainer.holding_mean(self._node, within_s) as (models, left_out):
             self._node.refresh()
-            member_count = len(self._node.members)
+            member_count = len(earlier_members.intersection(self._node.members))
             if models + left_out < min(member_count, 1 + OWNERS_MAX) and not self._node.is_over:
                 held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
                 warnings.warn(
