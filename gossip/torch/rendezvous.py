@@ -111,7 +111,7 @@ class Rendezvous:
     def is_called_by_all(self, call: str, timeout_s: float) -> bool:
         """Return whether all ranks make this call before the first rank times out. All callers get the same result."""
         if not self._is_first:
-            return bool(self._store.get(f"{self.wait_for_all_ranks(call)} is joint") == b"True")
+            return self._wait_for_message(f"{self.wait_for_all_ranks(call)} is joint", sender=0) == b"True"
         key = self._arrive(call)
         is_called_by_all = self._wait_for_all(key, timeout_s)
         self._store.set(f"{key} is joint", str(is_called_by_all))
@@ -128,8 +128,7 @@ class Rendezvous:
         if self._rank == sender:
             self._store.set(key, pickle.dumps(value))
             return value
-        self._wait_for_message(key, sender)
-        value = pickle.loads(self._store.get(key))
+        value = pickle.loads(self._wait_for_message(key, sender))
         if self._store.add(f"{key} read", 1) == self._world_size - 1:
             self._store.delete_key(f"{key} read")
             self._store.delete_key(key)
@@ -152,7 +151,14 @@ class Rendezvous:
         with suppress(RuntimeError):  # the store is gone, which they notice too
             self._store.set(f"failed {self._rank}", reason)
 
-    def _wait_for_message(self, key: str, sender: int) -> None:
+    def _wait_for_message(self, key: str, sender: int) -> bytes:
+        try:
+            self._wait_for_key(key, sender)
+            return bytes(self._store.get(key))
+        except distributed.DistNetworkError as error:
+            raise GossipError("the process that holds the ranks' store, usually rank 0, has ended") from error
+
+    def _wait_for_key(self, key: str, sender: int) -> None:
         began_at = heard_at = checked_at = time.perf_counter()
         beats = None
         while not self._store.check([key]):
