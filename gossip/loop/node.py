@@ -146,6 +146,7 @@ class BackgroundNode:
         # The hash that identifies this run and layout in messages, the swarm's secret keys, and this node's links.
         self._download_context: tuple[bytes, SwarmKeys, MemberLinks] | None = None
         self._ticket: Ticket | None = None
+        self._checked_key = b""  # the swarm key that the ticket is known to match
         self._handled_besides_training = -1  # the node's count when the members were last read
         self._next_ticket_update_at = 0.0  # when the ticket's addresses are next updated
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
@@ -328,9 +329,11 @@ class BackgroundNode:
         """Handle the requests of the user's thread, and update the attributes. Runs in each main loop iteration."""
         links.send_requests()
         key = engine.node.keys.key
-        if self._ticket is not None and not self._ticket.permit.is_made_with(key):  # the owner has banned a member
-            self._ticket = entry.ticket(self._ticket.seeds, TICKET_VALID_S, key)
-            self.ticket = self._ticket.text()
+        if self._ticket is not None and key != self._checked_key:
+            self._checked_key = key
+            if not self._ticket.permit.is_made_with(key):  # the owner has banned a member
+                self._ticket = entry.ticket(self._ticket.seeds, TICKET_VALID_S, key)
+                self.ticket = self._ticket.text()
         self._update_attributes(engine.node)
         while not self._calls.empty():
             call, future = self._calls.get()
