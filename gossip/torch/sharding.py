@@ -52,22 +52,37 @@ class ShardedSampler(Sampler[int]):
     def __iter__(self) -> Iterator[int]:
         length = len(self)
         yielded = 0
-        owns = self._shard.owns
         while yielded < length:
             self._begin_pass()
             yielded_before = yielded
-            for index in self.base_sampler:  # always exhaust it, because it may draw random numbers at its end
-                if yielded < length and owns(index):
+            # Always exhaust it, because it may draw random numbers at its end.
+            for position, index in enumerate(self.base_sampler):
+                if yielded < length and self._owns(position, index):
                     yield index
                     yielded += 1
             if yielded == yielded_before:
                 yield from self.base_sampler
                 return
 
+    def _owns(self, position: int, index: Any) -> bool:
+        return self._shard.owns(index)
+
     def _begin_pass(self) -> None:
         if hasattr(self.base_sampler, "set_epoch"):  # otherwise each pass would have the same order
             self.base_sampler.set_epoch(self._passes)
         self._passes += 1
+
+
+class ShardedBatches(ShardedSampler):
+    """Shards a batch sampler that composes its own batches, by their positions. It keeps that sampler's attributes."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name == "base_sampler":  # as while it is unpickled
+            raise AttributeError(name)
+        return getattr(self.base_sampler, name)
+
+    def _owns(self, position: int, index: Any) -> bool:
+        return self._shard.owns(position)
 
 
 class BatchShardedSampler(ShardedSampler):
@@ -118,18 +133,22 @@ def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callabl
     Returns:
         A function that restores the loader.
     """
-    batches: Any = getattr(loader, "batch_sampler", None)
+    holder = getattr(loader, "base_dataloader", loader)  # inside Accelerate's loader
+    batches: Any = getattr(holder, "batch_sampler", None)
     while hasattr(batches, "batch_sampler"):  # Accelerate wraps the batch sampler to divide batches among ranks
-        batches = batches.batch_sampler
+        holder, batches = batches, batches.batch_sampler
     dataset = getattr(loader, "dataset", None)
-    if isinstance(dataset, IterableDataset) or type(batches) is not BatchSampler or not hasattr(dataset, "__len__"):
+    if isinstance(dataset, IterableDataset) or not (hasattr(dataset, "__len__") and hasattr(batches, "__len__")):
         warnings.warn(
-            "gossip cannot divide this training data among the members, because the dataset has no length or the "
-            "loader has a custom batch sampler. Give each member a different part or order of the data; otherwise all "
-            "members train on the same samples",
+            "gossip cannot divide this training data among the members, because the dataset or its batch sampler has "
+            "no length. Give each member a different part or order of the data; otherwise all members train on the "
+            "same samples",
             stacklevel=2,
         )
         return lambda: None
+    if type(batches).__iter__ is not BatchSampler.__iter__:
+        vars(holder)["batch_sampler"] = ShardedBatches(batches, sampler(dataset))  # a DataLoader refuses assignments
+        return lambda: vars(holder).update(batch_sampler=batches)
     original = batches.sampler
     # The samplers of PyTorch and Accelerate do not group samples, so they can be filtered sample by sample.
     if getattr(original.__iter__, "__module__", "").startswith(("torch.", "accelerate.")):

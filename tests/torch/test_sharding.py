@@ -42,3 +42,18 @@ def test_incomplete_batch_stays_last() -> None:
 
 def test_single_member_keeps_sampler_order() -> None:
     assert sharded_batches([5, 5, 1, 3, 3, 0], 0, 1) == [[5, 5, 1, 3], [3, 0]]
+
+
+def test_custom_batch_sampler_is_divided_by_whole_batches_and_restored() -> None:
+    batches = [[index, 399 - index] for index in range(200)]
+    keys = [bytes([number]) * 32 for number in range(2)]
+    shares = []
+    for key in keys:
+        loader = torch.utils.data.DataLoader(range(400), batch_sampler=batches)
+        restore = shard_loader(loader, lambda data, key=key: SwarmSampler(data, lambda: key, lambda: keys))
+        drawn = [tuple(batch.tolist()) for batch in loader]
+        assert len(drawn) == len(loader) == 200
+        shares.append(set(drawn))
+        restore()
+        assert loader.batch_sampler is batches
+    assert shares[0].isdisjoint(shares[1]) and shares[0] | shares[1] == set(map(tuple, batches))
