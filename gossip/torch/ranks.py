@@ -30,6 +30,7 @@ from gossip.torch.rank_updates import Changes, broadcast_changes, take_changes, 
 from gossip.torch.rendezvous import Rendezvous, find_wrapper, without_buffer_broadcasts
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.swarm import Swarm, hook_steps
+from gossip.torch.swarm_reference import SavedByReference
 from gossip.torch.trained_values import TrainedValues
 
 # The interval of broadcasts while no steps are made, as in a paused run, which keep the other ranks current.
@@ -49,7 +50,7 @@ def message_device(model: nn.Module, backend: str) -> torch.device | None:
     return device if "nccl" in backend and device.type != "cpu" else None
 
 
-class Ranks:
+class Ranks(SavedByReference):
     """The result of `join` on each rank, with the same attributes and methods as `Swarm`."""
 
     scored_members: frozenset[bytes] = frozenset()
@@ -92,6 +93,7 @@ class Ranks:
         self._run_and_broadcast(lambda _: setattr(self, "_member", join()))
         on_step = self.step if counts_steps else None
         self._hooks = hook_steps(model, optimizer, lambda: self._controls, on_step, renormalise, self.is_first)
+        self._become_newest()
 
     def step(self) -> None:
         """Count an optimizer step, and broadcast if that is due. All ranks call this, and all get any GossipError."""

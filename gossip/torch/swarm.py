@@ -45,6 +45,7 @@ from gossip.torch.saved_progress import add_progress_to_state_dicts, loaded_prog
 from gossip.torch.scaled_rate import ScaledRate, require_rates
 from gossip.torch.scales import current_rate, optimizer_scales, watch_inputs
 from gossip.torch.settings import SameSettings, collect_settings
+from gossip.torch.swarm_reference import SavedByReference
 from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
 
@@ -126,7 +127,7 @@ def _warn_on_load_state_dict(model: nn.Module, incompatible_keys: Any) -> None:
         )
 
 
-class Swarm(LoopMember):
+class Swarm(LoopMember, SavedByReference):
     """A PyTorch model's membership in a swarm, as returned by `join`.
 
     Optimizer steps are counted automatically. With several optimizers, only the last one's steps count.
@@ -221,6 +222,7 @@ class Swarm(LoopMember):
                 self._hooks.enter_context(UnsavedHook(load_hook))
             on_failure.pop_all()
         _active_swarms[model] = weakref.ref(self)
+        self._become_newest()
 
     @property
     def is_over(self) -> bool:
