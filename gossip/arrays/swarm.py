@@ -12,7 +12,7 @@ from gossip.arrays.leaves import Leaves
 from gossip.arrays.model import user_model
 from gossip.arrays.moments import OptimizerState
 from gossip.errors import SpecError
-from gossip.loop.arguments import loop_options
+from gossip.loop.arguments import DEFAULT_LISTEN, DEFAULT_SCALING, loop_options
 from gossip.loop.fingerprint import Fingerprint
 from gossip.loop.member import MEAN_WITHIN_S, LoopMember
 from gossip.loop.node import LoopOptions
@@ -29,7 +29,7 @@ def join(
     steps: int | None = 0,
     state: Any = None,
     name: str = "arrays",
-    listen: str = "tcp://0.0.0.0:0",
+    listen: str = DEFAULT_LISTEN,
     advertise: str = "",
     meet: str | Sequence[str] = (),
     open_port: bool = False,
@@ -37,7 +37,7 @@ def join(
     folder: str | Path | None = None,
     loss: Callable[[Any], Any] | None = None,
     fresh: bool = False,
-    scaling: str = "none",
+    scaling: str = DEFAULT_SCALING,
     rule: Rule | None = None,
     same: Mapping[str, Any] | None = None,
     samples: int | None = None,

@@ -9,7 +9,7 @@ from gossip.platforms import IS_WINDOWS
 
 SECTIONS = {
     "Start": ("demo", "train", "node", "status"),
-    "Use your own data and models": ("data", "eval", "predict", "export"),
+    "Use your own data and models": ("run", "data", "eval", "predict", "export"),
     "Choose settings": ("lr-find", "sweep", "plan", "simulate"),
     "Watch runs": ("board", "log"),
     "Control a swarm": ("ticket", "pause", "resume", "set", "stop", "audit", "ban", "rollback", "owner-key"),

@@ -16,9 +16,10 @@ from gossip.keras.decisions import EpochSchedules, share_decisions
 from gossip.keras.fit_call import FitCall
 from gossip.keras.rates import Rates
 from gossip.keras.swarm import Swarm
+from gossip.loop import environment
 from gossip.loop.decisions import Decisions, replaced
 from gossip.loop.loop_watch import LoopWatch
-from gossip.loop.membership import TrainerMembership
+from gossip.loop.membership import TrainerMembership, say_how_to_join
 
 IDLE_SHARE_MAX = 0.1  # warn if a member makes no steps for more than this share of the run
 
@@ -45,7 +46,7 @@ def callback(
     known = list(inspect.signature(Swarm).parameters)[3:]
     for name in options.keys() - known:
         raise SpecError(f"gossip.keras.callback got {name}=: expected one of {', '.join(known)}")
-    return GossipCallback(ticket or "", evaluates_mean, has_own_data, options)
+    return GossipCallback(ticket or environment.current().join, evaluates_mean, has_own_data, options)
 
 
 class GossipCallback(keras.callbacks.Callback):
@@ -91,7 +92,7 @@ class GossipCallback(keras.callbacks.Callback):
         if call.samples:
             swarm.on_dataset(call.samples, is_shared=not self._has_own_data)
         if not self._ticket:
-            swarm.notify(f'others join with gossip.keras.callback("{swarm.ticket}")')
+            say_how_to_join(swarm, "gossip.keras.callback")
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         if self._fit is not None:

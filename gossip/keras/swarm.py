@@ -16,7 +16,7 @@ from gossip.arrays.model import user_model
 from gossip.keras.backends import TorchBackend
 from gossip.keras.torch_blocks import torch_model
 from gossip.keras.variables import ModelVariables
-from gossip.loop.arguments import loop_options
+from gossip.loop.arguments import DEFAULT_LISTEN, DEFAULT_SCALING, loop_options
 from gossip.loop.fingerprint import Fingerprint
 from gossip.loop.frozen_part import FrozenPart
 from gossip.loop.member import MEAN_WITHIN_S, LoopMember
@@ -42,7 +42,7 @@ class Swarm(LoopMember):
         *,
         steps: int | None = 0,
         name: str = "keras",
-        listen: str = "tcp://0.0.0.0:0",
+        listen: str = DEFAULT_LISTEN,
         advertise: str = "",
         meet: str | Sequence[str] = (),
         open_port: bool = False,
@@ -50,7 +50,7 @@ class Swarm(LoopMember):
         folder: str | Path | None = None,
         loss: Callable[[], Any] | None = None,
         fresh: bool = False,
-        scaling: str = "none",
+        scaling: str = DEFAULT_SCALING,
         rule: Rule | None = None,
         same: Mapping[str, Any] | None = None,
         samples: int | None = None,

@@ -9,12 +9,28 @@ from typing import Any
 
 from gossip.errors import SpecError
 from gossip.live.node_folder import router_options
+from gossip.loop import environment
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.loop.user_model import UserModel
 from gossip.rule import Rule
 from gossip.spec.experiment import Experiment, from_table
 from gossip.spec.units import RATE_EXPECTED, parse_data_rate
+
+
+class _Default(str):
+    """A default value, which can be told from an equal argument by its identity."""
+
+
+DEFAULT_LISTEN: str = _Default("tcp://0.0.0.0:0")
+DEFAULT_SCALING: str = _Default("none")
+
+
+def chosen_scaling(scaling: str, options: LoopOptions) -> str:
+    """Return the argument if there was one, and otherwise the environment's scaling for a new swarm."""
+    if scaling is not DEFAULT_SCALING:
+        return scaling
+    return "none" if options.ticket else environment.current().scaling or "none"
 
 
 def check_scaling(scaling: str) -> None:
@@ -55,21 +71,32 @@ def loop_options(
     rule: Rule | None,
     samples: int | None,
 ) -> LoopOptions:
-    """Check and collect the arguments that every library's `join` has. Raises SpecError."""
+    """Check and collect the arguments that every library's `join` has, with the environment's defaults.
+
+    Raises:
+        SpecError: If one is invalid.
+    """
+    launch = environment.claim()
+    ticket = ticket or launch.join
+    if listen is DEFAULT_LISTEN:
+        listen = launch.listen if launch.listen or launch.run else str(listen)  # "" is the default of `gossip node`
+    folder = folder or launch.run_dir
+    if open_port is False:
+        open_port = launch.open_port == "1"
     if not isinstance(rule, Rule | None):
         raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
     saved_member = ticket if isinstance(ticket, SavedMember) else None
     return LoopOptions(
-        ticket="" if saved_member is not None or ticket is None else str(ticket),
+        ticket="" if saved_member is not None else str(ticket),
         listen=listen,
-        advertise=advertise,
-        upload=checked_upload(upload),
+        advertise=advertise or launch.advertise,
+        upload=checked_upload(launch.upload if upload in (None, "") else upload),
         run_dir=Path(folder) if folder else None,
         resume_from=saved_member,
         fresh=fresh,
         rule=rule or Rule(),
         samples=0 if samples is None else checked_samples(samples),
-        **router_options(meet, open_port),
+        **router_options(meet or [*filter(None, launch.meet.split(","))], open_port),
     )
 
 

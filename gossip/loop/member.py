@@ -24,7 +24,8 @@ import msgspec
 
 from gossip.engine import Engine
 from gossip.errors import GossipError, NetworkError, SpecError
-from gossip.loop.arguments import check_scaling, loop_experiment
+from gossip.loop import environment
+from gossip.loop.arguments import check_scaling, chosen_scaling, loop_experiment
 from gossip.loop.downloads import Progress
 from gossip.loop.fingerprint import Fingerprint
 from gossip.loop.idle_watch import IdleWatch
@@ -91,7 +92,7 @@ class LoopMember:
         Raises:
             GossipError: If an argument is invalid, or the swarm cannot be joined.
         """
-        check_scaling(scaling)
+        check_scaling(scaling := chosen_scaling(scaling, options))
         if not options.ticket and options.resume_from is None and not (isinstance(steps, int) and steps > 0):
             raise SpecError(
                 "steps: expected the number of optimizer steps that all members make together, such as steps=100_000"
@@ -139,6 +140,8 @@ class LoopMember:
         except BaseException:
             self._abort_join()
             raise
+        if (command := environment.current().run) and not options.ticket:
+            self._node.notify(f"others join with\n  gossip run --join {self.ticket} -- {command}")
 
     def _abort_join(self) -> None:
         self._node.stop("it could not join")

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import threading
 from typing import Any, Generic, TypeVar
 
+from gossip.loop import environment
 from gossip.loop.decisions import Decisions
 from gossip.loop.member import LoopMember
 
 FOLLOW_VOTES_EVERY_STEPS = 10  # counted in steps, so that all ranks of a member do it together
 
 Member = TypeVar("Member", bound=LoopMember)
+
+
+def say_how_to_join(swarm: Any, callback: str) -> None:
+    """Print a new swarm's ticket in a call of this callback, unless `gossip run` has printed its own command."""
+    if getattr(swarm, "is_first", True) and not environment.current().run:  # only the first of several ranks
+        print(f'gossip: others join with {callback}("{swarm.ticket}")', file=sys.stderr)
 
 
 class TrainerMembership(Generic[Member]):

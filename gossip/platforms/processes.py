@@ -10,9 +10,9 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 if sys.platform == "win32":
     import psutil
@@ -54,6 +54,16 @@ def spawn(
     return subprocess.Popen(
         argv, process_group=0 if isolation == "group" else None, start_new_session=isolation == "session", **options
     )
+
+
+def replace_process(path: str, command: Sequence[str], variables: Mapping[str, str]) -> NoReturn:
+    """Become the program at `path`. Windows cannot, so there wait for it, and exit with its status. Raises OSError."""
+    if sys.platform == "win32":
+        signal.signal(signal.SIGINT, lambda *_: None)  # the console sends Ctrl-C to the program too
+        raise SystemExit(subprocess.call([path, *command[1:]], env=variables))
+    for ignored_by_python in signal.SIGPIPE, signal.SIGXFSZ:
+        signal.signal(ignored_by_python, signal.SIG_DFL)
+    os.execve(path, list(command), variables)
 
 
 def ask_to_stop(pid: int, *, with_group: bool = False) -> None:

@@ -20,8 +20,10 @@ from typing import Any
 from torch import distributed
 
 from gossip.errors import MissingExtraError, SpecError
+from gossip.loop import environment
 from gossip.loop.decisions import Decisions
 from gossip.loop.loop_watch import LoopWatch, caller_outside
+from gossip.loop.membership import say_how_to_join
 from gossip.torch.decisions import add_scheduler, samples_in
 from gossip.torch.joining import DistributedModel, join
 from gossip.torch.membership import Membership, advance_schedule
@@ -55,6 +57,7 @@ def trainer_callback(
     except ModuleNotFoundError as error:
         raise MissingExtraError("trainer_callback needs Hugging Face's package: pip install transformers") from error
     _tolerate_datasets_folder()
+    ticket, has_own_data = _with_defaults(ticket, has_own_data)
 
     class GossipCallback(TrainerCallback):
         def __init__(self) -> None:
@@ -80,6 +83,8 @@ def trainer_callback(
             same = WithPreprocessor(wishes.get("same"), kwargs.get("processing_class") or kwargs.get("tokenizer"))
             options: dict[str, Any] = {**steps, **wishes, "same": same}
             swarm = join(model, kwargs["optimizer"], ticket, **options)
+            if not ticket:
+                say_how_to_join(swarm, "trainer_callback")
             loop_frame = caller_outside("transformers.trainer_callback")
             self._watch = LoopWatch(loop_frame, lambda: self._membership.leave(KeyboardInterrupt))
             self._membership.begin(swarm, [] if has_own_data else [kwargs["train_dataloader"]])
@@ -190,6 +195,11 @@ def trainer_callback(
     return GossipCallback()
 
 
+def _with_defaults(ticket: str, has_own_data: bool) -> tuple[str, bool]:
+    launch = environment.current()
+    return ticket or launch.join, has_own_data or bool(launch.own_data)
+
+
 def _tolerate_datasets_folder() -> None:
     """Add a dummy Dataset class if `datasets` is only a folder, which Trainer mistakes for Hugging Face's package."""
     with suppress(ImportError):
@@ -220,4 +230,5 @@ def lightning_callback(
         from gossip.torch.lightning_hooks import GossipCallback
     except ModuleNotFoundError as error:
         raise MissingExtraError("lightning_callback needs Lightning: pip install lightning") from error
+    ticket, has_own_data = _with_defaults(ticket, has_own_data)
     return GossipCallback(ticket, evaluates_mean, has_own_data, wishes)

@@ -9,9 +9,10 @@ from typing import Any, cast
 
 from torch import distributed, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
+from torch.optim import SGD
 
 from gossip.errors import SpecError
-from gossip.loop.arguments import loop_options
+from gossip.loop.arguments import DEFAULT_LISTEN, DEFAULT_SCALING, loop_options
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
 from gossip.torch.optimizers import Optimizers, unwrap_optimizers
@@ -32,12 +33,12 @@ class DistributedModel:
 
 def join(
     model: nn.Module | DistributedModel,
-    optimizer: Optimizers | ManuallyCountedOptimizers,
+    optimizer: Optimizers | ManuallyCountedOptimizers | None,
     ticket: str | SavedMember | None = "",
     *,
     steps: int | None = 0,
     name: str = "torch",
-    listen: str = "tcp://0.0.0.0:0",
+    listen: str = DEFAULT_LISTEN,
     advertise: str = "",
     meet: str | Sequence[str] = (),
     open_port: bool = False,
@@ -45,7 +46,7 @@ def join(
     folder: str | Path | None = None,
     loss: Callable[[], Any] | None = None,
     fresh: bool = False,
-    scaling: str = "none",
+    scaling: str = DEFAULT_SCALING,
     renormalise: bool = True,
     shared_buffers: Sequence[str] = (),
     rule: Rule | None = None,
@@ -60,7 +61,8 @@ def join(
 
     Args:
         model: The model to train.
-        optimizer: Its optimizer, or a list of several. Only the last one's steps are counted.
+        optimizer: Its optimizer, or a list of several. Only the last one's steps are counted. With None, the loop
+            changes the weights itself, and calls `swarm.step()` after each update.
         ticket: The ticket of the swarm to join, or the result of `load` to rejoin as the same member. Without one, a
             new swarm is started, which others join with `swarm.ticket`.
         steps: The length of the run, in optimizer steps of all members together. A joiner uses the swarm's value.
@@ -97,6 +99,11 @@ def join(
         GossipError: If an argument is invalid, the model differs from the swarm's, or the swarm cannot be reached.
     """
     options = loop_options(ticket, listen, advertise, meet, open_port, upload, folder, fresh, rule, samples)
+    if optimizer is None:
+        if scaling == "members":
+            raise SpecError('scaling="members" needs an optimizer; without one, multiply your rate by swarm.rate_scale')
+        scaling = "none"  # whatever the environment says
+        optimizer = ManuallyCountedOptimizers([SGD(unwrapped(model).parameters(), lr=0.0)])
     counts_steps = not isinstance(optimizer, ManuallyCountedOptimizers)
     wrapped = optimizer.optimizers if isinstance(optimizer, ManuallyCountedOptimizers) else optimizer
     optimizers = unwrap_optimizers(wrapped)

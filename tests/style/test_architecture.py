@@ -57,6 +57,7 @@ MAY_IMPORT = {
     "arrays": "api codec kernels loop loop_simulation mixing observe rule sim ui",
     "keras": "arrays loop mixing observe rule torch",
     "torch": "codec kernels loop loop_simulation mixing protocol rule api sim ui util",
+    "programs": "keras loop.environment torch",  # a library's callback only once the program has imported the library
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
     "rule training ui util loop live.fetcher",
@@ -71,7 +72,7 @@ MAY_IMPORT = {
     "spec.private_data",
     "api": "backbones data deploy live mixing net observe rule runs sim spec ui",
     "commands": "apps backbones data deploy identity kernels live models net observe protocol runs sim spec thanks "
-    "history privacy.gaussian training ui util",
+    "history loop.environment privacy.gaussian programs training ui util",
     "cli": "commands data deploy history live observe runs spec ui __version__",
     "__main__": "cli observe ui util",
     "__init__": "api util",

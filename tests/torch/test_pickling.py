@@ -75,3 +75,17 @@ def test_copies_have_only_the_users_hooks_and_classes(tmp_path: Path, optimizer_
         handle.remove()
     assert not hook_tables(*model.modules(), optimizer)
     assert not vars(model._load_state_dict_post_hooks) and not vars(optimizer._optimizer_step_pre_hooks)
+
+
+def test_saved_swarm_has_no_ticket_and_follows_the_swarm_that_was_joined_last(tmp_path: Path) -> None:
+    import gossip.torch
+
+    def join_alone(name: str, steps: int) -> Any:
+        return gossip.torch.join(nn.Linear(2, 1), None, steps=steps, listen="tcp://127.0.0.1:0", folder=tmp_path / name)
+
+    with join_alone("first", 10) as swarm:
+        torch.save({"swarm": swarm}, tmp_path / "saved.pt")
+        assert copy.deepcopy(swarm) is swarm and swarm.ticket.encode() not in (tmp_path / "saved.pt").read_bytes()
+    loaded = torch.load(tmp_path / "saved.pt")["swarm"]
+    with join_alone("second", 20):
+        assert loaded.total_steps == 20

@@ -1,0 +1,78 @@
+"""The command `gossip run`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import click
+
+from gossip.commands import options
+from gossip.commands.options import bytes_per_s, checked_by, is_given, option, text_option
+from gossip.platforms import shell
+
+
+@click.command(context_settings={"allow_interspersed_args": False})
+@click.argument("command", metavar="-- COMMAND ...", nargs=-1, required=True, type=click.UNPROCESSED)
+@options.join
+@text_option(
+    "--listen",
+    'Address to accept connections on, or "none".  [default: 7700, IPv4 and IPv6; with --join, any free port]',
+)
+@text_option(
+    "--advertise HOST:PORT,...",
+    'Address where others reach this member, if it differs from --listen; "none" if they cannot.',
+)
+@options.open_port
+@options.meet
+@text_option("--upload RATE", 'Upload limit, such as "1 mbit/s".  [default: none]', read=checked_by(bytes_per_s))
+@options.run_dir
+@option(
+    "--own-data FOLDER",
+    "No other member has these data, so they are not divided. The program gets the path as GOSSIP_OWN_DATA.",
+    type=click.Path(exists=True, path_type=Path),
+)
+def run(
+    command: tuple[str, ...],
+    ticket: str,
+    listen: str,
+    advertise: str,
+    open_port: bool | None,
+    meet: tuple[str, ...],
+    upload: str,
+    run_dir: Path | None,
+    own_data: Path | None,
+) -> None:
+    """Run your own training program as a member of a swarm.
+
+    The trainers of Hugging Face, Lightning and Keras join without an edit. The first member prints the command for the
+    others.
+
+    \b
+      gossip run -- python train.py
+      gossip run --join TICKET -- python train.py
+    """
+    from gossip.loop.environment import Launch
+    from gossip.net.tickets import parse_ticket
+    from gossip.programs.starting import start_program
+
+    if ticket == "-":
+        ticket = sys.stdin.read(8192).strip()
+    if not ticket and is_given("ticket"):
+        raise click.UsageError("--join: the ticket is empty; to get one, run gossip ticket RUN on a member's machine")
+    if ticket:
+        parse_ticket(ticket)  # before the program loads its model and data
+    launch = Launch(
+        run=shell.join(command),
+        join=ticket,
+        listen=listen,
+        advertise=advertise,
+        meet=",".join(meet),
+        open_port="" if open_port is None else str(int(open_port)),
+        upload=upload,
+        run_dir=str(run_dir.absolute()) if run_dir else "",
+        own_data=str(own_data.absolute()) if own_data else "",
+        scaling=os.environ.get("GOSSIP_SCALING") or "members",
+    )
+    start_program(command, launch)

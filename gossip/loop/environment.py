@@ -1,0 +1,58 @@
+"""The environment variables in which the options of `gossip run` reach `join` and the callbacks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, fields
+
+PREFIX = "GOSSIP_"
+KEPT_FOR_THE_PROGRAM = "GOSSIP_OWN_DATA"
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """Defaults for `join`. Each field is the variable GOSSIP_<FIELD>, and "" if that is not set."""
+
+    run: str = ""  # the command that `gossip run` has started
+    join: str = ""
+    listen: str = ""
+    advertise: str = ""
+    meet: str = ""  # separated by commas
+    open_port: str = ""  # "1" or "0"
+    upload: str = ""
+    run_dir: str = ""
+    own_data: str = ""
+    scaling: str = ""
+
+    @classmethod
+    def read(cls, variables: Mapping[str, str]) -> Launch:
+        return cls(*(variables.get(PREFIX + field.name.upper(), "").strip() for field in fields(cls)))
+
+    def variables(self) -> dict[str, str]:
+        """Return the variables that are set."""
+        return {PREFIX + name.upper(): value for name, value in asdict(self).items() if value}
+
+
+_claimed: Launch | None = None
+
+
+def current() -> Launch:
+    """Return this process's defaults."""
+    return _claimed or Launch.read(os.environ)
+
+
+def claim() -> Launch:
+    """Return the defaults for a member that joins now. Under `gossip run`, its later child processes get none."""
+    global _claimed
+    launch = current()
+    if launch.run:
+        _claimed = launch
+        for name in launch.variables().keys() - {KEPT_FOR_THE_PROGRAM}:
+            os.environ.pop(name, None)
+    return launch
+
+
+def is_claimed() -> bool:
+    """Return whether this process has called `join` under `gossip run`."""
+    return _claimed is not None

@@ -1,0 +1,137 @@
+"""Tests `gossip run` with programs that know nothing of gossip."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from gossip.loop.arguments import DEFAULT_LISTEN, DEFAULT_SCALING, chosen_scaling, loop_options
+from gossip.loop.environment import Launch
+
+LOCAL = "--listen", "tcp://127.0.0.1:0"
+posix_only = pytest.mark.skipif(os.name != "posix", reason="sends signals")
+
+
+def start(folder: Path, *arguments: Any, **variables: str) -> subprocess.Popen[str]:
+    folder.mkdir(exist_ok=True)
+    variables = {
+        "PYTHONPATH": str(Path(__file__).parents[2]),
+        "HF_HUB_OFFLINE": "1",
+        "KERAS_BACKEND": "torch",
+    } | variables
+    return subprocess.Popen(
+        [sys.executable, "-m", "gossip", "run", *map(str, arguments)],
+        cwd=folder,
+        env=os.environ | {"KERAS_HOME": str(folder)} | variables,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+
+
+def finish(process: subprocess.Popen[str], status: int = 0) -> str:
+    try:
+        output = process.communicate(timeout=180)[0]
+    finally:
+        process.kill()
+    assert process.returncode == status, output
+    return output
+
+
+def test_options_output_and_status_pass_through_and_another_sitecustomize_runs(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("HAS_RUN = True")
+    code = "import os, sys, sitecustomize as s; print(s.HAS_RUN, os.environ['GOSSIP_OWN_DATA'], sys.argv[1]); exit(7)"
+    path = f"{tmp_path}{os.pathsep}{Path(__file__).parents[2]}"
+    process = start(tmp_path, "--own-data", ".", "--", sys.executable, "-c", code, "--upload", PYTHONPATH=path)
+    assert finish(process, 7) == f"True {tmp_path} --upload\n"
+
+
+@posix_only
+def test_signals_reach_the_program(tmp_path: Path) -> None:
+    process = start(tmp_path, "--", sys.executable, "-uc", "import time; print(); time.sleep(60)")
+    process.stdout.readline()
+    process.terminate()
+    finish(process, -signal.SIGTERM)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [(["--", "train.py"], "train.py: there is no such command; write python"), (["--join", "abc", "python"], "ticket")],
+)
+def test_mistakes_get_one_message(arguments: list[str], message: str, tmp_path: Path) -> None:
+    process = start(tmp_path, *arguments)
+    output = process.communicate(timeout=60)[0]
+    assert process.returncode and message in output and "Traceback" not in output
+
+
+def test_variables_replace_only_the_arguments_that_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    launch = Launch(listen="none", meet="a.test,b.test", upload="1 mbit/s", run_dir="there", scaling="members")
+    for name, value in launch.variables().items():
+        monkeypatch.setenv(name, value)
+    options = loop_options("", DEFAULT_LISTEN, "", (), False, "", None, False, None, None)
+    assert (options.listen, len(options.meet), options.upload, options.run_dir) == (
+        "none",
+        2,
+        "1 mbit/s",
+        Path("there"),
+    )
+    assert (chosen_scaling(DEFAULT_SCALING, options), chosen_scaling("none", options)) == ("members", "none")
+    options = loop_options("T", "tcp://0.0.0.0:0", "", "none", False, "2 mbit/s", "here", False, None, None)
+    assert (options.listen, options.upload, options.run_dir) == ("tcp://0.0.0.0:0", "2 mbit/s", Path("here"))
+    assert chosen_scaling(DEFAULT_SCALING, options) == "none"  # a newcomer follows the swarm
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["transformers", "lightning", "keras"])
+def test_unedited_programs_save_the_same_model(library: str, tmp_path: Path) -> None:
+    if find_spec(library) is None or find_spec("torch") is None:
+        pytest.skip(f"needs {library} and torch")
+    command = "--", sys.executable, Path(__file__).with_name("trainers.py"), library
+    first = start(tmp_path / "first", *LOCAL, *command)
+    try:
+        lines = ""
+        while not (invitation := re.search(r"gossip run --join (\S+) -- ", lines)):
+            line = first.stdout.readline()
+            assert line, lines
+            lines += line
+        second = start(tmp_path / "second", *LOCAL, "--join", invitation[1], *command)
+        outputs = finish(second), finish(first)
+    finally:
+        first.kill()
+    for output in outputs:
+        assert "the mean of 2 members' models" in output and output.count("trains a second time") == 1
+        assert "has not joined" not in output and "others join" not in output
+    saved = [np.load(tmp_path / name / "model.npz") for name in ("first", "second")]
+    assert np.array_equal(saved[0]["weights"], saved[1]["weights"])
+    assert np.allclose(saved[0]["weights"].ravel(), [1, 2, 3, 4], atol=0.1)
+    assert max(model["steps"] for model in saved) < 200  # neither has made all the steps
+
+
+PLAIN_LOOP = """
+import contextlib, subprocess, sys, torch, gossip.torch
+model = torch.nn.Linear(4, 1)
+with gossip.torch.join(model, None, steps=5) if sys.argv[1] == "joins" else contextlib.nullcontext() as swarm:
+    for _ in range(5):
+        model(torch.ones(4)).backward()
+        swarm and swarm.step()
+    subprocess.run([sys.executable, "-c", "import os; print('child', 'GOSSIP_LISTEN' in os.environ)"])
+print("progress", swarm and swarm.progress)
+"""
+
+
+@pytest.mark.slow
+def test_plain_loop_is_told_unless_it_joins_and_then_its_children_stay_out(tmp_path: Path) -> None:
+    pytest.importorskip("torch")
+    processes = [start(tmp_path / how, *LOCAL, sys.executable, "-c", PLAIN_LOOP, how) for how in ("joins", "alone")]
+    joined, alone = map(finish, processes)
+    assert alone.count("has not joined the swarm") == 1 and "has not joined" not in joined
+    assert "gossip run --join" in joined and "child False" in joined and "progress 1.0" in joined
