@@ -19,7 +19,7 @@ from gossip.keras.swarm import Swarm
 from gossip.loop import environment
 from gossip.loop.decisions import Decisions, replaced
 from gossip.loop.loop_watch import LoopWatch
-from gossip.loop.membership import TrainerMembership, say_how_to_join
+from gossip.loop.membership import TrainerMembership, announce
 
 IDLE_SHARE_MAX = 0.1  # warn if a member makes no steps for more than this share of the run
 
@@ -91,8 +91,7 @@ class GossipCallback(keras.callbacks.Callback):
                 raise
         if call.samples:
             swarm.on_dataset(call.samples, is_shared=not self._has_own_data)
-        if not self._ticket:
-            say_how_to_join(swarm, "gossip.keras.callback")
+        announce(swarm, "gossip.keras.callback", bool(self._ticket), planned)
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         if self._fit is not None:

@@ -16,10 +16,18 @@ FOLLOW_VOTES_EVERY_STEPS = 10  # counted in steps, so that all ranks of a member
 Member = TypeVar("Member", bound=LoopMember)
 
 
-def say_how_to_join(swarm: Any, callback: str) -> None:
-    """Print a new swarm's ticket in a call of this callback, unless `gossip run` has printed its own command."""
-    if getattr(swarm, "is_first", True) and not environment.current().run:  # only the first of several ranks
-        print(f'gossip: others join with {callback}("{swarm.ticket}")', file=sys.stderr)
+def announce(swarm: Any, callback: str, is_joiner: bool, planned_steps: float) -> None:
+    """Print how others join with this callback, or under `gossip run`, that a joiner has planned another length."""
+    launch, notice = environment.current(), ""
+    if not (is_joiner or launch.run):  # `gossip run` prints its own command
+        notice = f'others join with {callback}("{swarm.ticket}")'
+    elif is_joiner and launch.run and not launch.own_data and 0 < planned_steps != swarm.total_steps:
+        notice = (
+            f"this program plans {planned_steps:,} steps, but follows the swarm's run of {swarm.total_steps:,}. Use "
+            "the first member's data, batch size and length, or pass --own-data if the data are meant to differ"
+        )
+    if notice and getattr(swarm, "is_first", True):  # only the first of several ranks
+        print(f"gossip: {notice}", file=sys.stderr)
 
 
 class TrainerMembership(Generic[Member]):

@@ -23,7 +23,7 @@ from gossip.errors import MissingExtraError, SpecError
 from gossip.loop import environment
 from gossip.loop.decisions import Decisions
 from gossip.loop.loop_watch import LoopWatch, caller_outside
-from gossip.loop.membership import say_how_to_join
+from gossip.loop.membership import announce
 from gossip.torch.decisions import add_scheduler, samples_in
 from gossip.torch.joining import DistributedModel, join
 from gossip.torch.membership import Membership, advance_schedule
@@ -83,8 +83,7 @@ def trainer_callback(
             same = WithPreprocessor(wishes.get("same"), kwargs.get("processing_class") or kwargs.get("tokenizer"))
             options: dict[str, Any] = {**steps, **wishes, "same": same}
             swarm = join(model, kwargs["optimizer"], ticket, **options)
-            if not ticket:
-                say_how_to_join(swarm, "trainer_callback")
+            announce(swarm, "trainer_callback", bool(ticket), state.max_steps)
             loop_frame = caller_outside("transformers.trainer_callback")
             self._watch = LoopWatch(loop_frame, lambda: self._membership.leave(KeyboardInterrupt))
             self._membership.begin(swarm, [] if has_own_data else [kwargs["train_dataloader"]])

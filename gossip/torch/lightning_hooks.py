@@ -19,7 +19,7 @@ from torch import Tensor
 
 from gossip.errors import SpecError
 from gossip.loop.decisions import Decisions
-from gossip.loop.membership import say_how_to_join
+from gossip.loop.membership import announce
 from gossip.torch.decisions import add_scheduler, samples_in
 from gossip.torch.joining import join
 from gossip.torch.lightning_epochs import Epochs
@@ -146,8 +146,7 @@ class GossipCallback(Callback):
         )
         # Pass the DistributedDataParallel wrapper, if any, so that `join` finds the process group.
         swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._join_options)
-        if not self._ticket:
-            say_how_to_join(swarm, "lightning_callback")
+        announce(swarm, "lightning_callback", bool(self._ticket), planned_steps)
         self._membership.begin(swarm, [])
         self._membership.decisions = _share_decisions(trainer, swarm)
         if self._has_own_data:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ import pytest
 
 from gossip.loop.arguments import DEFAULT_LISTEN, DEFAULT_SCALING, chosen_scaling, loop_options
 from gossip.loop.environment import Launch
+from gossip.loop.membership import announce
 
 LOCAL = "--listen", "tcp://127.0.0.1:0"
 posix_only = pytest.mark.skipif(os.name != "posix", reason="sends signals")
@@ -88,6 +90,23 @@ def test_variables_replace_only_the_arguments_that_are_left_out(monkeypatch: pyt
     options = loop_options("T", "tcp://0.0.0.0:0", "", "none", False, "2 mbit/s", "here", False, None, None)
     assert (options.listen, options.upload, options.run_dir) == ("tcp://0.0.0.0:0", "2 mbit/s", Path("here"))
     assert chosen_scaling(DEFAULT_SCALING, options) == "none"  # a newcomer follows the swarm
+
+
+@pytest.mark.parametrize(
+    ("command", "is_joiner", "planned_steps", "expected"),
+    [
+        ("", False, 100, 'gossip: others join with callback("T")\n'),
+        ("train", False, 100, ""),
+        ("train", True, 100, ""),
+        ("train", True, 40, "gossip: this program plans 40 steps, but follows the swarm's run of 100"),
+    ],
+)
+def test_callbacks_print_the_ticket_or_another_length(
+    command: str, is_joiner: bool, planned_steps: int, expected: str, monkeypatch: Any, capsys: Any
+) -> None:
+    monkeypatch.setenv("GOSSIP_RUN", command)
+    announce(SimpleNamespace(ticket="T", total_steps=100), "callback", is_joiner, planned_steps)
+    assert capsys.readouterr().err.partition(". ")[0] == expected
 
 
 @pytest.mark.slow
