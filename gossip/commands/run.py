@@ -61,9 +61,7 @@ def run(
         ticket = sys.stdin.read(8192).strip()
     if not ticket and is_given("ticket"):
         raise click.UsageError("--join: the ticket is empty; to get one, run gossip ticket RUN on a member's machine")
-    if ticket:
-        parse_ticket(ticket)  # before the program loads its model and data
-    launch = Launch(
+    given = Launch(
         run=shell.join(command),
         join=ticket,
         listen=listen,
@@ -73,6 +71,10 @@ def run(
         upload=upload,
         run_dir=str(run_dir.absolute()) if run_dir else "",
         own_data=str(own_data.absolute()) if own_data else "",
-        scaling=os.environ.get("GOSSIP_SCALING") or "members",
     )
+    launch = Launch.read({"GOSSIP_SCALING": "members", **os.environ, **given.variables()})
+    if launch.join:
+        parse_ticket(launch.join)  # before the program loads its model and data
+        if not ticket:
+            click.echo("gossip: joining the swarm that GOSSIP_JOIN names; unset it to start a new one", err=True)
     start_program(command, launch)

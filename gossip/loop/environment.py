@@ -6,13 +6,19 @@ import os
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 
+from gossip.errors import SpecError
+
 PREFIX = "GOSSIP_"
 KEPT_FOR_THE_PROGRAM = "GOSSIP_OWN_DATA"
 
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """Defaults for `join`. Each field is the variable GOSSIP_<FIELD>, and "" if that is not set."""
+    """Defaults for `join`. Each field is the variable GOSSIP_<FIELD>, and "" if that is not set.
+
+    Raises:
+        SpecError: If `open_port` or `scaling` is invalid.
+    """
 
     run: str = ""  # the command that `gossip run` has started
     join: str = ""
@@ -24,6 +30,11 @@ class Launch:
     run_dir: str = ""
     own_data: str = ""
     scaling: str = ""
+
+    def __post_init__(self) -> None:
+        for name, choices in ("open_port", ("1", "0")), ("scaling", ("members", "none")):
+            if (value := getattr(self, name)) and value not in choices:
+                raise SpecError(f"{PREFIX}{name.upper()}={value}: expected {' or '.join(choices)}")
 
     @classmethod
     def read(cls, variables: Mapping[str, str]) -> Launch:

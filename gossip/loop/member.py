@@ -140,8 +140,9 @@ class LoopMember:
         except BaseException:
             self._abort_join()
             raise
-        if (command := environment.current().run) and not options.ticket:
-            self._node.notify(f"others join with\n  gossip run --join {self.ticket} -- {command}")
+        if (launch := environment.current()).run and not options.ticket:
+            own_data = "--own-data FOLDER " if launch.own_data else ""
+            self._node.notify(f"others join with\n  gossip run --join {self.ticket} {own_data}-- {launch.run}")
 
     def _abort_join(self) -> None:
         self._node.stop("it could not join")

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from gossip.errors import SpecError
 from gossip.loop.arguments import DEFAULT_LISTEN, DEFAULT_SCALING, chosen_scaling, loop_options
 from gossip.loop.environment import Launch
 from gossip.loop.membership import announce
@@ -92,6 +93,11 @@ def test_variables_replace_only_the_arguments_that_are_left_out(monkeypatch: pyt
     assert chosen_scaling(DEFAULT_SCALING, options) == "none"  # a newcomer follows the swarm
 
 
+def test_misspelt_variable_is_named() -> None:
+    with pytest.raises(SpecError, match="GOSSIP_OPEN_PORT=true: expected 1 or 0"):
+        Launch.read({"GOSSIP_OPEN_PORT": "true"})
+
+
 @pytest.mark.parametrize(
     ("command", "is_joiner", "planned_steps", "expected"),
     [
@@ -150,7 +156,8 @@ print("progress", swarm and swarm.progress)
 @pytest.mark.slow
 def test_plain_loop_is_told_unless_it_joins_and_then_its_children_stay_out(tmp_path: Path) -> None:
     pytest.importorskip("torch")
-    processes = [start(tmp_path / how, *LOCAL, sys.executable, "-c", PLAIN_LOOP, how) for how in ("joins", "alone")]
+    command = *LOCAL, "--own-data", ".", sys.executable, "-c", PLAIN_LOOP
+    processes = [start(tmp_path / how, *command, how) for how in ("joins", "alone")]
     joined, alone = map(finish, processes)
     assert alone.count("has not joined the swarm") == 1 and "has not joined" not in joined
-    assert "gossip run --join" in joined and "child False" in joined and "progress 1.0" in joined
+    assert " --own-data FOLDER -- " in joined and "child False" in joined and "progress 1.0" in joined
