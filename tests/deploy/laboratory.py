@@ -240,7 +240,7 @@ def laboratory(
         folder: Holds the keys, the hosts' home folders and the deployment's state.
         count: The number of hosts. They are numbered from 1.
         without_key: The hosts that do not accept the user's key.
-        small_disks: The hosts whose home folder holds only 2 MB.
+        small_disks: The hosts whose home folder holds only 10 MB: enough for the wheel, but not for an environment.
         spare: The number of extra machines, on which nothing runs.
     """
     if SSHD is None or shutil.which("ssh") is None:
@@ -275,7 +275,7 @@ def laboratory(
 @contextlib.contextmanager
 def _small_disk(folder: Path) -> Iterator[None]:
     """Mount a 2 MB file system on `folder`. Skips the test if that is not possible."""
-    mount = ["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", folder]
+    mount = ["mount", "-t", "tmpfs", "-o", "size=10m", "tmpfs", folder]
     result = subprocess.run(mount, check=False, capture_output=True, text=True)
     if result.returncode != 0:
         pytest.skip(f"needs to mount a tmpfs: {result.stderr.strip()}")
