@@ -109,8 +109,10 @@ def decide(
         return _pace_on_a_fast_link(measured, every_steps, blocks, config)
 
     pace = _limit_to_upload_cap(unlimited(measurements), measurements, every_steps, blocks, config)
-    # A cap must not enlarge offers.
-    pace = replace(pace, blocks=min(pace.blocks, unlimited(replace(measurements, cap_bytes_per_s=math.inf)).blocks))
+    uncapped = unlimited(replace(measurements, cap_bytes_per_s=math.inf))
+    if pace.blocks > uncapped.blocks:  # a cap must not enlarge offers, so make more of them
+        interval = max(uncapped.every_steps, int(pace.every_steps * uncapped.blocks / pace.blocks))
+        pace = replace(pace, blocks=uncapped.blocks, every_steps=interval, slots=max(pace.slots, uncapped.slots))
     pace = _limit_to_window(pace, measurements, every_steps, blocks, config)
     pace = _with_form(pace, measurements, config)
     return (_divide_into_messages if measurements.is_streamed else _fill_long_steps)(pace, measurements, config)
