@@ -252,7 +252,10 @@ class Ranks(SavedByReference):
             trainer.exchange_cpu.loop_s += self._broadcast_s if self._steps else 0.0
         else:
             period = max(period, round(self._steps * (sync_s + self._broadcast_s) / elapsed_s / trainer.sync.budget))
-        changes = take_changes(trainer.model) if trainer.model is self._tracked_model else None
+        # DistributedDataParallel does not average the gradients of external tensors, nor of those unfrozen after its
+        # creation. The ranks then differ in more than gossip's changes.
+        are_ranks_equal = not (trainer.model.frozen.unfrozen or self._values.external)
+        changes = take_changes(trainer.model) if are_ranks_equal and trainer.model is self._tracked_model else None
         if changes is None:
             self._tracked_model = trainer.model
             track_changes(trainer.model)
