@@ -274,7 +274,7 @@ def laboratory(
 
 @contextlib.contextmanager
 def _small_disk(folder: Path) -> Iterator[None]:
-    """Mount a 2 MB file system on `folder`. Skips the test if that is not possible."""
+    """Mount a 10 MB file system on `folder`. Skips the test if that is not possible."""
     mount = ["mount", "-t", "tmpfs", "-o", "size=10m", "tmpfs", folder]
     result = subprocess.run(mount, check=False, capture_output=True, text=True)
     if result.returncode != 0:

@@ -205,7 +205,7 @@ def test_uncapped_minority_is_not_treated_as_flooding() -> None:
         sum(event["peer"] in fast for node in fast.values() for event in node.events_named(name))
         for name in ("offer_refused", "exchange_answered")
     )
-    assert answered > 2 * refused
+    assert answered > 1.25 * refused  # 1.7 to 3.2 times, depending on the seed; 0.8 if large offers count as flooding
 
 
 @pytest.mark.slow

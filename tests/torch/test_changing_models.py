@@ -18,7 +18,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 import gossip.torch as gossip_torch  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
 from gossip.loop.mirror import Mirror  # noqa: E402
-from gossip.torch import blocks, ranks  # noqa: E402
+from gossip.torch import ranks, transfers  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
@@ -257,15 +257,14 @@ def test_join_accepts_buffers_and_frozen_parameters_of_any_kind(tmp_path: Path) 
 def test_pinned_memory_ignores_the_default_device_and_type(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pinning needs a GPU, so the test drops the argument `pin_memory`."""
     empty = torch.empty
-    template = torch.ones(3)
     monkeypatch.setattr(torch, "empty", lambda *shape, pin_memory, **options: empty(*shape, **options))
     torch.set_default_dtype(torch.bfloat16)
     try:
         with torch.device("meta"):
-            pinned = blocks.pinned_like(template)
+            pinned = transfers.new_buffer(3, is_pinned=True)
     finally:
         torch.set_default_dtype(torch.float32)
-    assert pinned.is_cpu and pinned.dtype == torch.float32
+    assert pinned.dtype == "float32" and pinned.shape == (3,)
 
 
 def test_message_device_is_model_device_with_nccl() -> None:

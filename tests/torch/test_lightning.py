@@ -204,7 +204,7 @@ class FakeSwarm:
 
     progress = property(lambda self: min(1.0, self.steps / self.total_steps))
     is_over = property(lambda self: self.progress == 1)
-    digest = ""
+    digest = ticket = ""
 
     def log(self, loss: Any) -> None:
         self.model.reported = loss.item()

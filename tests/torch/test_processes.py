@@ -127,4 +127,5 @@ def test_ranks_outwait_their_timeout_stay_equal_and_get_only_changes(
     peer, first, second = (process.read_json() for process in processes)
     assert peer[0] and first == second and first[:3] == peer[:3] and peer[1] == pytest.approx(4 / 3)
     have_differed, values_in_first_broadcast = first[3:]
-    assert not have_differed and values_in_first_broadcast < 64 * 512
+    assert not have_differed
+    assert values_in_first_broadcast < 64 * 512 or size == "copied"  # where one exchange may change every value

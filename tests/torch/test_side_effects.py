@@ -253,7 +253,9 @@ def test_single_member_swarm_matches_plain_training(
         messages.append({str(warning.message) for warning in caught if issubclass(warning.category, UserWarning)})
     assert [name for name, value in states[0].items() if value != states[1][name]] == []
     expected = 1 if loop_class is WithOpacus else 0  # Opacus adds a notice, and a warning about the seed
-    assert len(messages[1] - messages[0]) == capsys.readouterr().err.count("gossip:") == expected
+    output = capsys.readouterr().err
+    notices = output.count("gossip:") - output.count("gossip: others join with")
+    assert len(messages[1] - messages[0]) == notices == expected
 
 
 class Detector(PlainLoop):
