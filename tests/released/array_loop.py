@@ -1,6 +1,6 @@
 """Example NumPy and JAX training loops that earlier releases save and the current version resumes.
 
-They need the commit dfcc36a8 or later.
+They need the commit dfcc36a8 or later, and `train_state` needs 6c86a28d.
 """
 
 from __future__ import annotations
@@ -66,6 +66,11 @@ class JaxLoop(NumpyLoop):
 
 
 LOOPS = {"numpy": NumpyLoop, "jax": JaxLoop}
+
+
+def train_state(value: float) -> Any:
+    """Return a tree that holds its optimizer's state, as Flax's TrainState does, with this value in all arrays."""
+    return {"params": {"weight": np.full(3, value)}, "opt_state": {"mu": {"weight": np.full(3, value)}}, "step": 0}
 
 
 def simulate(folder: str) -> Any:

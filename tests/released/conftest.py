@@ -7,7 +7,9 @@ tests/net/test_versions.py covers the wire protocol.
 
 from __future__ import annotations
 
+import os
 import shutil
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -42,3 +44,12 @@ def slow_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         return step(trainer)
 
     monkeypatch.setattr(Trainer, "step", slow_step)
+
+
+@pytest.fixture
+def local_ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace ssh by a script that runs the remote commands here, with the test's folder as the home folder."""
+    ssh = tmp_path / "ssh"
+    ssh.write_text(f'#!/bin/sh\nshift $(($# - 1))\nexport HOME="{tmp_path}"\nexec sh -c "$1"\n')
+    ssh.chmod(0o700)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{Path(sys.executable).parent}", prepend=os.pathsep)

@@ -368,3 +368,49 @@ def jax_loop(path: str) -> Any:
 
     loop = JaxLoop()
     return {"member": loop.load(path), "state": loop.state()}
+
+
+# -- Since 6c86a28d ---------------------------------------------------------------------------------
+
+
+def plain_loop(folder: str) -> Any:
+    """Load a loop's own checkpoint, and return its state and the progress that its schedule reads before `join`."""
+    from tests.released.plain_loop import PlainLoop
+
+    loop = PlainLoop(folder)
+    loop.load_own_checkpoint()
+    with patch.dict("gossip.torch.swarm_reference._newest", clear=True):  # the swarms of other tests
+        return {"state": loop.state(), "progress": loop.decay.swarm.progress}
+
+
+def final_model_layout(path: str) -> Any:
+    """Return the keys of a final.pt, with the type and shape of each tensor."""
+    import torch
+
+    def layout(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: layout(item) for key, item in value.items()}
+        return f"{value.dtype}{list(value.shape)}" if torch.is_tensor(value) else type(value).__name__
+
+    return layout(torch.load(path, weights_only=True))
+
+
+def saved_train_state(path: str) -> Any:
+    from gossip.arrays import load
+    from tests.released.array_loop import train_state
+
+    state, member = load(path, train_state(0.0))
+    return {"member": member, "state": state}
+
+
+def program_deployment(name: str) -> Any:
+    """Return a program's deployment, the label of its rented machines, and the plan of a repeated `up`."""
+    from gossip.deploy.rented.fleet import Fleet
+    from gossip.deploy.ssh.deployment import StateFolder
+    from gossip.deploy.ssh.hostfile import read_hostfile
+
+    folder = StateFolder(Path("deployments"), name)
+    state = folder.load()
+    assert state.program is not None
+    repeated = folder.build_plan(state.program, state.options, read_hostfile(Path(f"{name}.hosts")))
+    return {"state": state, "label": Fleet(folder, state).resource_label, "repeated": repeated}

@@ -17,6 +17,7 @@ from gossip.apps.sweep import sweep_file
 from gossip.cli import cli
 from gossip.data.recipes import Recipe, RecipeFile
 from gossip.data.sources.schema import Dialect, Field, PhotoLayout, Schema
+from gossip.loop.environment import Launch
 from gossip.models.presets import PRESETS
 from tests.released.archives import CHECKOUT
 from tests.released.settings import Setting, breaking_changes, click_settings, released, schema_setting
@@ -73,6 +74,11 @@ def test_the_package_keeps_its_extras_and_its_command() -> None:
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert set(released("package")["extras"]) <= set(project["optional-dependencies"])
     assert set(released("package")["entry_points"]) <= set(project["scripts"])
+
+
+def test_programs_keep_their_environment_variables() -> None:
+    variables = dict.fromkeys(released("package")["run_variables"], "1") | {"GOSSIP_SCALING": "members"}
+    assert Launch.read(variables).variables() == variables
 
 
 def test_events_keep_their_names() -> None:

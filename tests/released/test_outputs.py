@@ -7,7 +7,6 @@ need running nodes.
 from __future__ import annotations
 
 import json
-import os
 import runpy
 import shutil
 import subprocess
@@ -127,13 +126,9 @@ def test_stored_queue_can_be_modified_and_keeps_its_json_keys(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("release", ["8b88276"])
-def test_the_stored_deployment_is_inspected_and_collected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A stand-in for ssh runs the remote commands here, in a home folder that holds a stored node."""
+@pytest.mark.usefixtures("local_ssh")
+def test_the_stored_deployment_is_inspected_and_collected() -> None:
     shutil.copytree("runs/stopped", ".gossip/lab/one.invalid/nodes/n0/run")
-    ssh = tmp_path / "ssh"
-    ssh.write_text(f'#!/bin/sh\nshift $(($# - 1))\nexport HOME="{tmp_path}"\nexec sh -c "$1"\n')
-    ssh.chmod(0o700)
-    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{Path(sys.executable).parent}", prepend=os.pathsep)
     assert_keys("deploy-status", gossip("deploy", "status", "--name", "lab"))
     collected = gossip("deploy", "collect", "collected", "--name", "lab")
     assert_keys("deploy-collect", collected)

@@ -29,6 +29,10 @@ azure:northeurope count=1 type=Standard_B2s hours=3 closed
 slurm:three.invalid count=4 partition=short cpus=2 hours=1
 pbs:four.invalid count=2 queue=batch ppn=2 hours=1
 """
+GPU_HOSTFILES = {
+    "rented": "gcp:europe-west4-a count=2 type=g2-standard-4 disk=300 hours=2\n",
+    "jobs": "slurm:three.invalid count=2 gpus=a100:1 hours=1\n",
+}
 # Between them, the schemas use every key of docs/schema.md in 0.6.0, except a spreadsheet's `sheet`.
 SCHEMAS = {
     "visits": """\

@@ -42,6 +42,8 @@ def write_files(release: str, folder: Path) -> None:
         getattr(releases, f"make_{release}")()
     for pattern in NOT_STORED:
         for path in list(folder.rglob(pattern)):
+            if path.name == "nodes" and ".gossip" in path.parts:  # a deployment's members
+                continue
             remove = shutil.rmtree if path.is_dir() and not path.is_symlink() else Path.unlink
             remove(path)
     for path in folder.rglob("run.json"):
