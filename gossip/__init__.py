@@ -28,7 +28,7 @@ if TYPE_CHECKING:
         train,
     )
 
-__version__ = "0.8.0"
+__version__ = "0.9.0.dev0"
 __all__ = [
     "Conditions",
     "Experiment",
