@@ -108,6 +108,9 @@ class StepsDone:
     sync_s: float = 0.0  # the recent duration of one sync of a user's model with its copy
     data: DataSize = UNKNOWN_SIZE
     gain: float = 1.0  # the factor by which the swarm lets this member raise its learning rate (rule/gain.py)
+    # `samples`, each weighted by what it is worth to the run, from 0 to 1; None if all count in full. Only the increase
+    # between two reports of one process matters.
+    work: float | None = None
 
     @property
     def is_non_iid(self) -> bool:
