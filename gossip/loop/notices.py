@@ -9,11 +9,10 @@ from gossip.observe import Event, Silent
 
 
 class Notices(Silent):
-    """An event handler that calls `notify` with a line of text for four kinds of event.
+    """An event handler that calls `notify` with a line of text for three kinds of event.
 
     A "finding" describes a diagnosed problem and suggests a remedy. "accepted_again" reports that the updates of a
     previously ignored member are being used again, and "mean_leaves_out" that the final mean lacks an outlier.
-    "scaling_suggested" says that the swarm could raise its learning rate.
     """
 
     def __init__(self, notify: Callable[[str], object]) -> None:
@@ -24,12 +23,6 @@ class Notices(Silent):
             self._notify(finding_line(event))
         elif event["event"] == "accepted_again":
             self._notify(accepted_again_line(event))
-        elif event["event"] == "scaling_suggested":
-            self._notify(
-                f"{event['members']} members at one machine's learning rate often learn hardly faster than one does. "
-                'Unless you have raised the rate for this swarm, start it with scaling="members", or without an '
-                "optimizer multiply the rate by swarm.rate_scale"
-            )
         elif event["event"] == "mean_leaves_out":
             self._notify(
                 f"the final mean leaves out the model of member {event['peer']}, which is far from the others'"

@@ -51,9 +51,6 @@ COLOURS = {
 
 # Every node reports these warnings, so only the first report of each is printed.
 SWARM_WIDE_FINDINGS = ("too few steps", "link too slow")
-SCALING_SUGGESTION = (
-    'tip: if learning_rate suits a single node, scaling = "members" under [train] reaches its accuracy sooner'
-)
 
 
 class SwarmView:
@@ -238,7 +235,6 @@ class SwarmConsole:
         is_live = self.console.is_interactive  # false for a dumb terminal, which cannot overwrite lines
         self._live = Live(self.view, console=self.console, refresh_per_second=4) if is_live else None
         self._next_line_at = 0.0
-        self._has_suggested_scaling = False
         self._printed_findings: set[str] = set()
 
     def __enter__(self) -> Self:
@@ -253,9 +249,6 @@ class SwarmConsole:
         if event["event"] == "finding" and event.get("kind") not in self._printed_findings:
             self._printed_findings.update(kind for kind in SWARM_WIDE_FINDINGS if kind == event.get("kind"))
             self.say(f"{event['node']}: {finding_line(event)}")
-        if event["event"] == "scaling_suggested" and not self._has_suggested_scaling:
-            self._has_suggested_scaling = True
-            self.say(SCALING_SUGGESTION)
         if self._live is not None and event["event"] == "status":
             # The table hides the cursor, so it is started only at the first status event. Before that, a signal could
             # end the process without restoring the cursor.

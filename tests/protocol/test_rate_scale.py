@@ -1,21 +1,19 @@
-"""Tests what a node tells its trainer about the other members, and when it suggests scaling the learning rate."""
+"""Tests what a node tells its trainer about the other members."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
 from gossip.protocol.exchanging.data_weight import Claim
 from gossip.protocol.exchanging.rate_scale import RateScale
-from gossip.protocol.interface.events import Emit, SetRateScale, StepsDone
+from gossip.protocol.interface.events import SetRateScale, StepsDone
 
 UNSTATED = Claim(0, 50.0)
 
 
 def rate_scale(claims: list[Claim], **changes: Any) -> RateScale:
-    settings = {"scales_rate": False, "is_interval_auto": True, "has_own_optimizer": False, "seeds": ()} | changes
+    settings = {"scales_rate": False} | changes
     return RateScale(lambda: claims, SimpleNamespace(**settings))
 
 
@@ -41,20 +39,3 @@ def test_trainer_gets_the_weights_without_scaling_too() -> None:
 def test_trainer_gets_its_speed_relative_to_the_members_that_state_one() -> None:
     effects = rate_scale([Claim(0, 80.0), Claim(0, 20.0), Claim(0, 0.0)], scales_rate=True).on_steps(report(), 0.0)
     assert effects == [SetRateScale(3, is_applied=True, speed=1.6)]
-
-
-@pytest.mark.parametrize(
-    ("settings", "fields", "suggestions"),
-    [
-        ({}, {"gain": 1.9}, 1),
-        ({}, {"gain": 1.0}, 0),
-        ({}, {"gain": 1.9, "heterogeneity": 1.0}, 0),
-        ({"scales_rate": True}, {"gain": 1.9}, 0),
-        ({"seeds": ((b"founder", "tcp://127.0.0.1:1"),)}, {"gain": 1.9}, 0),
-    ],
-    ids=["would gain", "slow link", "non-IID", "scaled", "joiner"],
-)
-def test_loop_that_started_an_unscaled_swarm_is_told_once(settings: Any, fields: Any, suggestions: int) -> None:
-    scale = rate_scale([UNSTATED] * 2, has_own_optimizer=True, **settings)
-    effects = [effect for now in range(5) for effect in scale.on_steps(report(**fields), now)]
-    assert effects.count(Emit("scaling_suggested", {"members": 2})) == suggestions

@@ -11,10 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
 import gossip
-from gossip.cli import cli
 from gossip.observe import read_events
 
 SPEC = """
@@ -82,21 +80,6 @@ def test_exchanges_slow_down_steps(spec: Path) -> None:
 
     assert 0.0202 < step_s(1_000) < 0.021, "the defence's gradients are charged too"
     assert 0.0215 < step_s(2) < 0.024
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("nodes", "extra_toml", "expected_mentions"),
-    [(4, "", 1), (2, "", 0), (4, 'scaling = "members"', 0)],
-    ids=["four", "two", "scaled"],
-)
-def test_scaling_is_suggested_once_for_three_or_more_nodes(
-    spec: Path, nodes: int, extra_toml: str, expected_mentions: int
-) -> None:
-    spec.write_text(SPEC.replace("18_000", "20_000") + extra_toml)
-    args = ["--nodes", str(nodes), "--step", "20ms", "--workload", "none", "--run-dir", str(spec.parent / "run")]
-    output = CliRunner().invoke(cli, ["simulate", str(spec), *args], catch_exceptions=False).output
-    assert output.count('scaling = "members"') == expected_mentions
 
 
 def test_scaling_changes_experiment_hash_only_when_enabled(spec: Path) -> None:

@@ -1,7 +1,6 @@
 """Tells the trainer what its learning rate depends on: how many members train, how fast, and what their data weigh.
 
-mixing/learning_rate.py turns that into a factor on the rate. If the swarm does not scale its rate but would gain from
-it, the member that started the swarm is told so once, since only its user can change that.
+mixing/learning_rate.py turns that into a factor on the rate.
 """
 
 from __future__ import annotations
@@ -13,11 +12,9 @@ from statistics import fmean
 from typing import Protocol
 
 from gossip.protocol.exchanging.data_weight import Claim, data_weights
-from gossip.protocol.interface.events import Effect, Emit, SetRateScale, StepsDone
+from gossip.protocol.interface.events import Effect, SetRateScale, StepsDone
 
 COUNT_EVERY_S = 0.25  # minimum time between counts of the training members, since each count scans the member table
-SUGGESTION_MEMBERS_MIN = 3  # scaling is suggested for the built-in trainer from this many members
-SUGGESTION_GAIN_MIN = 1.5  # and for a user's loop once it could raise its rate by this factor
 
 
 @dataclass(frozen=True, kw_only=True)  # must match NodeSettings for the type checker
@@ -25,9 +22,6 @@ class ScaleSettings(Protocol):
     """The part of NodeSettings that this module needs."""
 
     scales_rate: bool
-    is_interval_auto: bool  # scaling needs an automatic interval between exchanges
-    has_own_optimizer: bool  # the trainer is a user's loop
-    seeds: tuple[tuple[bytes, str], ...]  # empty on the member that started the swarm
 
 
 def _relative_speed(claims: Sequence[Claim]) -> float:
@@ -41,8 +35,6 @@ class RateScale:
 
     def __init__(self, training_members: Callable[[], Sequence[Claim]], settings: ScaleSettings) -> None:
         self.is_applied = settings.scales_rate
-        self._is_loop = settings.has_own_optimizer
-        self._may_suggest = settings.is_interval_auto and not (settings.scales_rate or settings.seeds)
         self._training_members = training_members
         self._next_count_at = -math.inf
         self._sent = SetRateScale(is_applied=self.is_applied)
@@ -57,12 +49,4 @@ class RateScale:
         swarm = SetRateScale(len(claims), self.is_applied, weights[0], max(weights), _relative_speed(claims))
         effects: list[Effect] = [] if swarm == self._sent else [swarm]
         self._sent = swarm
-        if self._may_suggest and self._would_gain(report):
-            self._may_suggest = False
-            effects.append(Emit("scaling_suggested", {"members": swarm.members}))
         return effects
-
-    def _would_gain(self, report: StepsDone) -> bool:
-        if self._is_loop:  # with non-IID data, the rule raises Adam's rate anyway
-            return report.gain >= SUGGESTION_GAIN_MIN and not report.is_non_iid
-        return self._sent.members >= SUGGESTION_MEMBERS_MIN
