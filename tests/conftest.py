@@ -115,7 +115,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.loop.trainer.REPORT_S", 0.05)
     monkeypatch.setattr("gossip.protocol.reporting.REPORT_EVERY_S", 0.25)
     monkeypatch.setattr("gossip.protocol.members.membership.PROBE_INTERVAL_S", 0.25)
-    monkeypatch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.5)  # a newcomer ends no run this early
+    monkeypatch.setattr("gossip.protocol.run_state.model_progress.OFFER_EVERY_S", 0.25)
 
 
 @pytest.fixture

@@ -87,7 +87,6 @@ class Swarm(LoopMember):
                 raise
             raise SpecError(f"{error}. Another vocabulary may be the cause. {ADAPT_ADVICE}") from error
         self.backend = variables.backend
-        self._others_steps = round(super().progress * self.total_steps) - self.own_steps  # until this member joined
         variables.flush()
 
     def _start(self, model: UserModel, options: LoopOptions, lock: Any = None) -> None:
@@ -98,12 +97,6 @@ class Swarm(LoopMember):
     def own_steps(self) -> int:
         """The steps that this member has made in the run, also before a restart."""
         return self._sync.steps
-
-    @property
-    def progress(self) -> float:
-        """The completed fraction of the run, 0 to 1, including own steps that the node has not counted yet."""
-        own_progress = (self._others_steps + self.own_steps) / self.total_steps
-        return min(1.0, max(super().progress, own_progress))
 
     @property
     def rate_factor(self) -> float:

@@ -122,7 +122,7 @@ class BackgroundNode:
             lock: The lock on a resumed member's run folder. It is released when the node ends.
         """
         self.failure: BaseException | None = None  # the error that ended the node, if any
-        self._progress_at_step = 0.0, trainer.steps
+        self._progress_at_step = 0.0, trainer.steps, 1.0  # and what a further step is worth
         self.downloaded_share = 0.0  # the fraction of the swarm's model that has been downloaded
         self.total_steps = 0  # the run's length, in steps of all members together
         self.members: tuple[bytes, ...] = ()  # keys of the training members, including this one
@@ -165,8 +165,9 @@ class BackgroundNode:
     @property
     def progress(self) -> float:
         """The completed fraction of the run, with all of this member's steps."""
-        progress, steps = self._progress_at_step
-        return min(1.0, progress + (self._trainer.steps - steps) / self.total_steps) if self.total_steps else progress
+        progress, steps, worth = self._progress_at_step
+        work = (self._trainer.steps - steps) * worth
+        return min(1.0, progress + work / self.total_steps) if self.total_steps else progress
 
     def stop(self, reason: str) -> None:
         """Leave the swarm gracefully, and wait for the node's thread to end."""
@@ -363,7 +364,7 @@ class BackgroundNode:
     def _update_attributes(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
         steps = self._trainer.steps
-        self._progress_at_step = node.progress.fraction_given_own_samples(steps), steps
+        self._progress_at_step = node.progress.fraction_given_own_samples(steps), steps, node.progress.speed.own.worth
         self.downloaded_share = node.joiner.share
         self.total_steps = node.progress.samples_total
         self.is_over = self.is_over or node.ending.has_begun

@@ -43,7 +43,7 @@ KEY_BYTES = 32
 NO_SPEC = bytes(8)  # sent in place of the hash of the spec (the experiment's settings), to request the spec
 HELLO_BYTES_MAX = 256
 REPLY_BYTES_MAX = 65_536 + 256  # the 256 bytes are for a greeting
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 
 # A permit that a member creates for itself is valid for ten minutes, so that the member is admitted even if its clock
 # is that far behind. The verifier accepts a permit for one more minute, in case its own clock is ahead. A longer grace

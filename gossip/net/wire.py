@@ -70,6 +70,8 @@ _KINDS: tuple[type[Message], ...] = (
     messages.Introduction,
     messages.MeanState,
     messages.SliceRequest,
+    messages.ProgressOffer,
+    messages.ProgressAnswer,
 )
 _TRAFFIC_KIND_BY_MESSAGE: dict[type, str] = {
     **dict.fromkeys((messages.FragmentRequest, messages.WorkRequest), "state"),
@@ -100,6 +102,7 @@ _UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # no request has
 _DECODE_ERRORS = (ValueError, TypeError, LookupError, RecursionError, msgspec.ValidationError, msgpack.UnpackException)
 _PACKER = msgpack.Packer()
 _HEADER = struct.Struct("<BB8sIIQII")  # version, kind, spec hash, incarnation, number, step, sent_at, lag
+_PROGRESS = struct.Struct("<d")  # follows in the header of a fragment
 
 
 def encode_message(message: Message) -> bytes:
@@ -150,9 +153,10 @@ def decode_message(frame: bytes) -> Message:
 
 
 def encode_header(header: Header, spec_hash: bytes) -> bytes:
-    return _HEADER.pack(
+    common = _HEADER.pack(
         VERSION, header.kind, spec_hash, header.incarnation, header.number, header.step, header.sent_at, header.lag
     )
+    return common + _PROGRESS.pack(header.progress) if header.kind == PayloadKind.FRAGMENT else common
 
 
 def decode_header(frame: bytes, spec_hash: bytes) -> Header:
@@ -173,8 +177,9 @@ def decode_header(frame: bytes, spec_hash: bytes) -> Header:
     if peer_hash != spec_hash:
         raise PeerError("BAD_SPEC", f"payload of experiment {peer_hash.hex()}, this node runs {spec_hash.hex()}")
     try:
-        return Header(PayloadKind(kind), incarnation, number, step, sent_at, lag)
-    except ValueError as error:
+        progress = _PROGRESS.unpack_from(frame, _HEADER.size)[0] if kind == PayloadKind.FRAGMENT else 0.0
+        return Header(PayloadKind(kind), incarnation, number, step, sent_at, lag, progress)
+    except (ValueError, struct.error) as error:
         raise PeerError("DECODE_FAILED", f"payload header: {error}") from error
 
 

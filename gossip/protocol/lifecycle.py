@@ -119,7 +119,7 @@ class Lifecycle:
     def start(self, now: float) -> list[ev.Effect]:
         """Start training immediately if there are no seeds. Otherwise wait for the seeds to answer."""
         if self.settings.resumed:
-            self.resuming.begin(self.settings.seeds, now)
+            self.resuming.begin(self.settings.seeds if self.source == Source.UNDECIDED else (), now)
         return self._start_training(now, ramp_steps=0) if self.source == Source.OWN else []
 
     def on_link_up(self, peer: bytes, now: float) -> list[ev.Effect]:
@@ -141,7 +141,7 @@ class Lifecycle:
     def download_if_far_behind(self, estimated_progress: tuple[float, float], now: float) -> list[ev.Effect]:
         """Download the swarm's state if the last message reports that the swarm is far ahead of this node.
 
-        `estimated_progress` is our progress estimate from before that message: (samples of all members, run time).
+        `estimated_progress` is our progress estimate from before that message: (the model's samples, run time).
         """
         trains_own_state = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
         return self._download_state(now) if trains_own_state and self.resuming.is_far_behind(estimated_progress) else []
@@ -173,7 +173,7 @@ class Lifecycle:
         """
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
-        progress_estimate = self.progress.clock.median_peer_estimate() or self.progress.estimated_progress
+        progress_estimate = self.progress.median_peer_estimate() or self.progress.estimated_progress
         log_event = ev.Emit(
             event, {"step": self.last_report.steps, "progress": round(self.progress.fraction_at(progress_estimate), 4)}
         )
@@ -190,6 +190,7 @@ class Lifecycle:
             return []
         self._has_trained = False
         self.checkpoint_timing.suspend()
+        self.progress.model.suspend()
         self.progress.pause(now)
         self._set_phase(Phase.JOINING)
         return [ev.StopTraining(), *self.membership.broadcast_updates(self.links.up)]
@@ -226,7 +227,7 @@ class Lifecycle:
 
     def on_stall(self, seconds: float) -> None:
         """Handle a suspension of this process that lasted `seconds` and has just ended."""
-        self.progress.clock.on_stall(seconds)
+        self.progress.on_stall(seconds)
         self.alone.on_stall(seconds)
         self.ending.mean.on_stall(seconds)
 
@@ -245,30 +246,32 @@ class Lifecycle:
         self.last_report = event
         self.alone.on_steps(event)
         steps = max(1, event.steps - previous_report.steps)
-        self.progress.on_steps(event.samples, now, (event.samples - previous_report.samples) / steps)
+        self.progress.on_steps(event.samples, now, (event.samples - previous_report.samples) / steps, event.work)
         if self.phase != Phase.TRAINING:
             return []
         effects: list[ev.Effect] = [
-            ev.SetProgress(self.progress.fraction, self.progress.fraction_for_seconds(event.step_s, now))
+            ev.SetProgress(self.progress.fraction, self.progress.fraction_for_seconds(event.step_s))
         ]
         effects += self.ignored.on_steps(event, self.links.up)
         if event.has_jumped and (finding := self.ignored.on_jump(self.progress.fraction, self.links.up)):
             return effects + finding + self._download_state(now, "replacing_model")
         if not self.progress.is_over and self.ignored.try_start_download(self.progress.fraction):
             return effects + self._download_state(now, "replacing_model")
-        is_evaluation_due = self.progress.evaluation_is_due()
-        if self.evaluation_budget.try_start_evaluation(is_evaluation_due, now):
+        if self.evaluation_budget.try_start_evaluation(self.progress.evaluation_is_due(), now):
             effects.append(ev.Evaluate(full=False))
-        # Broadcast our sample count now. In a short run, regular gossip would deliver it only after the run has ended.
-        if is_evaluation_due:
-            effects += self.membership.broadcast_status(self.links.up)
+        effects += self.progress.speed_up.check(self.progress.fraction)
         return effects + (self._begin_ending(now) if self.progress.is_over else self._train_or_pause(now))
+
+    def on_model_progress(self, now: float) -> list[ev.Effect]:
+        """End the run if a peer's work has completed it."""
+        self.progress.on_model_progress(now)
+        return self._begin_ending(now) if self.progress.is_over and self.can_exchange else []
 
     def _start_training(self, now: float, ramp_steps: int) -> list[ev.Effect]:
         """Start training once a state is available, unless we must wait for peers or the run is paused or stopped."""
         self._ramp_steps = ramp_steps
         self.checkpoint_timing.begin(now)
-        self.progress.begin(self.last_report.samples, now)
+        self.progress.begin(self.last_report.samples, now, self.joiner.donors_samples)
         self.progress.pause(now)
         self._set_phase(Phase.PAUSED)
         effects = self.apply_commands(now)
@@ -279,20 +282,14 @@ class Lifecycle:
         return effects + self._report_pause()
 
     def _train_or_pause(self, now: float) -> list[ev.Effect]:
-        """Switch between training and pausing as needed, or start the final averaging if the peers are done.
-
-        A node that has just joined has only a provisional estimate of the run's progress. If that estimate says that
-        the run is over, a user's PyTorch loop pauses until the estimate is confirmed. Without the pause, a member that
-        joins in the last seconds would train well beyond the run's length. The built-in trainer does not pause, because
-        it would then miss the final averaging.
-        """
+        """Switch between training and pausing as needed, or start the final averaging if the peers are done."""
         if self.alone.have_others_ended or self._are_all_out_of_steps():
             self.progress.end_with_peers(now)
             return self._begin_ending(now)
         if self.alone.must_wait:
             return self._pause_until_peer_returns(now) if self.phase == Phase.TRAINING else []
         has_to_wait = self.commands.is_paused or self._waits_for_launched_nodes or self._is_out_of_steps
-        if has_to_wait or (self.settings.has_own_optimizer and self.progress.may_be_over):
+        if has_to_wait:
             return self._pause(now) if self.phase == Phase.TRAINING else []
         return self._train(now) if self.phase == Phase.PAUSED else []
 
@@ -314,7 +311,7 @@ class Lifecycle:
 
     def _train(self, now: float) -> list[ev.Effect]:
         if self._waiting_for_peers_since is not None:
-            self.progress.clock.record_frozen_time(now - self._waiting_for_peers_since)
+            self.progress.time.on_frozen(now - self._waiting_for_peers_since)
             self._waiting_for_peers_since = None
         self.progress.resume(now)
         self._set_phase(Phase.TRAINING)
@@ -354,7 +351,7 @@ class Lifecycle:
                 return effects + self.finish(reason, now)
         if self.phase == Phase.TRAINING and self.progress.is_cooling_down and not self._has_reported_cooldown:
             self._has_reported_cooldown = True
-            left_s = (1.0 - self.progress.fraction) / self.progress.fraction_for_seconds(1.0, now)
+            left_s = (1.0 - self.progress.fraction) / self.progress.fraction_for_seconds(1.0)
             effects.append(ev.Emit("cooldown", {"left_s": round(left_s, 1)}))
         effects += self._choose_source(now)
         give_up_reason = self.joiner.give_up_reason(self.progress, now, self.commands.is_stopped)
@@ -425,6 +422,6 @@ class Lifecycle:
         return STOPPED if self.commands.is_stopped else f"{THE_RUN_IS_OVER}: {self.progress.end}"
 
     def _set_phase(self, phase: Phase) -> None:
-        """Change the phase, and publish it with our exact step count, which peers need to compute the progress."""
+        """Change the phase, and publish it with our exact step count."""
         self.phase = phase
         self.membership.set_status(phase=phase, step=self.last_report.steps)

@@ -3,8 +3,7 @@
 An *effect* is a request, such as a message to send, that the engine executes. This module mostly routes events to
 components (membership, links, exchanges, lifecycle and so on), each of which can be read and tested alone.
 
-SETTLING is the phase of the final mean. The *progress estimate* (`progress.clock`) is this node's estimate of the
-run's total samples and elapsed time.
+SETTLING is the phase of the final mean.
 """
 
 from __future__ import annotations
@@ -60,6 +59,7 @@ from gossip.protocol.settings import NodeSettings
 # stopped, its container paused, or its machine put to sleep.
 STALL_S = 3.0
 TRAINING_INPUTS = (ev.StepsDone, ev.OfferReady, ev.PayloadReceived, ev.AnswerReady, ev.Mixed)  # the frequent ones
+PROGRESS_INPUTS = (ev.StepsDone, ev.MessageReceived, ev.Tick)  # after these, an offer of progress may be due
 
 
 class Node:
@@ -97,6 +97,7 @@ class Node:
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
         self.progress = RunProgress(
             self.membership,
+            rng,
             settings.samples_total,
             settings.time_s,
             settings.target_accuracy,
@@ -166,7 +167,7 @@ class Node:
             ev.AnswerReady: self._on_answer_ready,
             ev.Mixed: self._on_mixed,
             ev.FragmentReady: lambda e, now: self.donor.on_ready(
-                e.peer, e.index, e.body, self.lifecycle.last_report.steps
+                e.peer, e.index, e.body, self.lifecycle.last_report.steps, self.progress.model.confirmed
             ),
             ev.FragmentLoaded: lambda e, now: self.joiner.on_loaded(e.peer, e.index, now, self.links.up),
             ev.DonorsCompared: self.lifecycle.on_donors_compared,
@@ -204,6 +205,8 @@ class Node:
             self.pacing.on_input(event, now)
         effects = self._handlers[kind](event, now)
         self.pacing.on_effects(effects, now)
+        if kind in PROGRESS_INPUTS and self.phase != Phase.DONE:
+            effects += self.progress.model.offer_if_due(self.links.up, now)
         if self.ending.is_active and self.phase != Phase.DONE:
             effects += self.lifecycle.advance_ending(now)
         effects = self.pacing.spreading.filter(effects, now, self.lifecycle.phase == Phase.TRAINING)
@@ -280,6 +283,7 @@ class Node:
         self.greetings.on_link_down(event.peer)
         self.ending.on_link_down(event.peer)
         self.progress.early_stopper.on_link_down(event.peer)
+        self.progress.model.on_link_down(event.peer)
         self.commands.on_link_down(event.peer)
         self.keys.on_link_down(event.peer)
         self.donor.on_link_down(event.peer)
@@ -315,6 +319,10 @@ class Node:
                 return self.membership.on_ping_request(peer, request, now, linked)
             case msg.News(updates):
                 return self._on_updates(peer, updates, now)
+            case msg.ProgressOffer() as offer:
+                return self.progress.model.on_offer(peer, offer, now) + self.lifecycle.on_model_progress(now)
+            case msg.ProgressAnswer() as answer:
+                return self.progress.model.on_answer(peer, answer, now) + self.lifecycle.on_model_progress(now)
             case msg.MembersRequest():
                 return self.membership.on_members_request(peer, now)
             case msg.Parting():
@@ -445,9 +453,9 @@ class Node:
 
     def _check_link_speed(self, now: float) -> list[ev.Effect]:
         """Warn the user if our connection is too slow for the run."""
-        self.progress.clock.queued_s = self.exchanges.longest_wait_s(now)
+        self.progress.time.queued_s = self.exchanges.longest_wait_s(now)
         speed = self.pacing.link_bytes_per_s if self.links.up else math.inf
-        progress_per_s = self.progress.fraction_for_seconds(1.0, now) if speed < math.inf else 0.0
+        progress_per_s = self.progress.fraction_for_seconds(1.0) if speed < math.inf else 0.0
         return self.slow_link.check(
             speed, 1 / progress_per_s if progress_per_s else math.inf, self.progress.fraction, now
         )
@@ -516,7 +524,7 @@ class Node:
         if member is None:
             return []
         is_final_averaging = self.phase == Phase.SETTLING
-        max_samples_per_s = self.progress.clock.max_plausible_per_s
+        max_samples_per_s = self.progress.speed.max_plausible_per_s
         return self.vouching.on_exchanged(member.key, member.status.samples, max_samples_per_s, now, is_final_averaging)
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:

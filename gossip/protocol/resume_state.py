@@ -43,7 +43,7 @@ class ResumeState:
     def restore(self, resumed: Resumed) -> StepsDone:
         """Restore all components. Return a trainer report with the step and sample counts from which to continue."""
         if state := resumed.protocol_state:
-            self.progress.restore(state["progress"])
+            self.progress.restore(state["progress"], resumed.samples)
             self.exchanges.restore(state["exchanges"])
             self.commands.restore(state["commands"])
             self.vouching.restore(state.get("vouched", []))  # checkpoints of earlier versions lack this key

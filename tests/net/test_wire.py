@@ -148,6 +148,15 @@ def test_header_round_trip() -> None:
     assert wire.decode_header(frame, SPEC_HASH) == header
 
 
+def test_header_of_a_fragment_carries_the_donors_progress() -> None:
+    header = msg.Header(msg.PayloadKind.FRAGMENT, incarnation=7, number=3, step=9, progress=1234.5)
+    frame = wire.encode_header(header, SPEC_HASH)
+    assert wire.decode_header(frame, SPEC_HASH) == header
+    for damaged in (frame[:-1], frame[:-8] + b"\xff" * 8):  # cut short, and not a number
+        with pytest.raises(PeerError, match="payload header"):
+            wire.decode_header(damaged, SPEC_HASH)
+
+
 def test_invalid_headers_raise_specific_codes() -> None:
     """A wrong version, a wrong experiment hash and a malformed header each raise a different error code."""
     frame = wire.encode_header(msg.Header(msg.PayloadKind.OFFER, incarnation=0, number=1, step=2), SPEC_HASH)

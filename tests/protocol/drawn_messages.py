@@ -38,6 +38,7 @@ statuses = st.builds(
     has_last_scores=st.booleans(),
     has_second_moments=st.booleans(),
     data_size=st.integers(0, 255),
+    worth=st.floats(0, 1),
     metrics=st.lists(
         st.tuples(numbers, st.floats(-1e30, 1e30), st.integers(1, 2**32 - 1), st.booleans()), max_size=2
     ).map(tuple),
@@ -127,6 +128,8 @@ all_messages = st.one_of(
         digest=st.binary(min_size=8, max_size=8),
         held=st.integers(0, 255),
     ),
+    st.builds(msg.ProgressOffer, numbers, st.floats(0, 1e18)),
+    st.builds(msg.ProgressAnswer, numbers, st.floats(0, 1e18), st.floats(-1e18, 1e18), st.booleans()),
     st.builds(
         msg.SliceRequest,
         number=numbers,

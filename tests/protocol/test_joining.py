@@ -436,7 +436,7 @@ def test_sole_donor_is_checked_without_waiting() -> None:
 
 def run_until_give_up(joiner: Joiner, until_s: float) -> tuple[float, str, list[float]]:
     """Tick until the joiner gives up. Return the time, the reason, and the times of its `no_donor` events."""
-    progress = RunProgress(joiner._membership, 10**9)
+    progress = RunProgress(joiner._membership, random.Random(1), 10**9)
     report_times = []
     now = 0.0
     while now < until_s:
@@ -467,7 +467,7 @@ def test_joiner_with_partial_download_waits_longer(joiner: Joiner) -> None:
 def test_download_starts_when_a_member_regains_its_model() -> None:
     """A member that restarts from its checkpoint can be a donor."""
     joiner = make_joiner(member_update(A, Phase.JOINING))
-    progress = RunProgress(joiner._membership, 10**9)
+    progress = RunProgress(joiner._membership, random.Random(1), 10**9)
     joiner.on_tick(0.0, [A])
     joiner._membership.on_updates(A, (member_update(A, sequence=2),), NO_DONOR_TIMEOUT_S - 1)
     assert fragment_requests(joiner.on_tick(NO_DONOR_TIMEOUT_S - 1, [A]))

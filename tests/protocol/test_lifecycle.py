@@ -75,7 +75,7 @@ class LifecycleHarness:
         rng = random.Random(1)
         self.membership = Membership(ME, "m:1", rng)
         self.links = Links(self.membership, rng)
-        self.progress = RunProgress(self.membership, TOTAL)
+        self.progress = RunProgress(self.membership, random.Random(1), TOTAL)
         self.commands = Commands(self.membership)
         self.checkpoint_timing = CheckpointTiming(60.0)
         checkpoint = self.resumed or Resumed()
@@ -249,32 +249,29 @@ def test_fragments_are_accepted_only_after_their_donors_were_trusted() -> None:
     assert harness.effects.count(ev.AcceptFragments()) == 1, "an unrequested comparison has no effect"
 
 
-def test_newcomer_pauses_until_end_of_run_is_confirmed() -> None:
-    """The newcomer's progress comes from a single peer, and may be false. It pauses when that progress reaches 1.
-
-    Ending would be wrong if the report is false, and training on would overshoot the run's length if it is true.
-    """
+def test_newcomer_in_the_last_steps_ends_the_run_at_its_length() -> None:
     harness = LifecycleHarness(SEEDS, is_user_loop=True)
     harness.receive_status(A, Phase.TRAINING, samples=TOTAL - 1_000)
     harness.serve_download()
     assert harness.lifecycle.phase == Phase.TRAINING
-    assert ev.StopTraining() in harness.step(2_000) and harness.lifecycle.phase == Phase.PAUSED
-    harness.wait(1.0)
-    assert harness.lifecycle.phase == Phase.PAUSED
-    harness.wait(5.0)
-    assert harness.lifecycle.phase == Phase.SETTLING and harness.effects.count(ev.StartTraining(ramp_steps=16)) == 1
+    assert ev.StopTraining() in harness.step(2_000) and harness.lifecycle.phase == Phase.SETTLING
 
 
-def test_newcomer_trains_once_false_end_of_run_is_corrected() -> None:
+def test_false_status_does_not_end_a_newcomers_run() -> None:
     harness = LifecycleHarness(SEEDS, is_user_loop=True)
     harness.receive_status(A, Phase.TRAINING, samples=TOTAL)
+    harness.receive_status(B, Phase.TRAINING, samples=9)
     harness.serve_download()
-    assert harness.lifecycle.phase == Phase.PAUSED
-    early = Status(sequence=1, phase=Phase.TRAINING, swarm_samples=9)
-    others = tuple(Update(key * 32, "x:1", incarnation=0, state=State.ALIVE, status=early) for key in (b"c", b"d"))
-    harness.receive_status(B, Phase.TRAINING, samples=9, others=others)
-    harness.wait(0.5)
-    assert harness.lifecycle.phase == Phase.TRAINING and ev.StartTraining(ramp_steps=16) in harness.effects
+    assert harness.lifecycle.phase == Phase.TRAINING and harness.progress.samples <= 9
+
+
+def test_restarted_node_without_a_checkpoint_has_no_deadline_in_the_past() -> None:
+    """It would spin a core."""
+    harness = LifecycleHarness(SEEDS, Resumed(steps=3_000, samples=3_000, has_state=False))
+    harness.receive_status(A, Phase.TRAINING)
+    harness.serve_download()
+    harness.wait(5.0)
+    assert harness.lifecycle.next_deadline() > harness.now
 
 
 def test_newcomer_without_donor_leaves() -> None:

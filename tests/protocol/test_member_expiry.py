@@ -32,7 +32,7 @@ def test_only_old_entries_beyond_the_limit_expire() -> None:
 def test_full_member_table_evicts_departed_members() -> None:
     """New members are still admitted, and the evicted members' samples still count towards the run's progress."""
     membership = Membership(ME, "m:1", random.Random(1))
-    progress = RunProgress(membership, 10**9)
+    progress = RunProgress(membership, random.Random(1), 10**9)
     progress.begin(0, 0.0)
     for number in range(MEMBERS_KNOWN_MAX + 500):
         peer = number.to_bytes(32, "big")

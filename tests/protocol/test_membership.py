@@ -187,20 +187,6 @@ def test_message_carries_own_record_and_pending_changes(membership: Membership) 
     assert len(quiet.updates) == 4  # type: ignore[union-attr]
 
 
-def test_status_omits_other_members_in_fully_linked_swarm(membership: Membership) -> None:
-    """The status is broadcast forty times per run. Redundant records would be an eighth of a short run's traffic."""
-
-    def record_counts(*linked: bytes) -> set[int]:
-        return {len(news.updates) for _, news in sent_messages(membership.broadcast_status(linked), msg.News)}  # type: ignore[union-attr]
-
-    assert record_counts(A, B, C) == {1}
-    assert record_counts(A, B) == {3}
-    assert record_counts(A, B, b"stranger" * 4) == {3, 4}
-    for key in (A, B):  # behind NAT, so that they have no link with each other
-        membership.on_updates(key, (Update(key, "", 1, State.ALIVE, Status(sequence=2)),), now=1.0)
-    assert record_counts(A, B, C) == {3}
-
-
 def test_member_list_puts_living_members_first(membership: Membership) -> None:
     """A newcomer needs living members to connect to. In a large swarm it gets a random sample."""
     membership.on_updates(A, (make_update(A, State.LEFT),), now=1.0)

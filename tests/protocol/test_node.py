@@ -111,6 +111,7 @@ def test_refutation_is_sent_to_all_neighbours_immediately() -> None:
     connect_peer(node, B)
     suspicion = Update(ME, "m:1", incarnation=0, state=State.SUSPECT, status=Status())
     sends = effects_of_type(node.handle(ev.MessageReceived(A, msg.Ack(99, (suspicion,))), now=1.0), ev.Send)
+    sends = [send for send in sends if not isinstance(send.message, msg.ProgressOffer)]
     assert [send.peer for send in sends] == [A, B]
     assert all(send.message.updates[0].incarnation == 1 for send in sends)
 
@@ -137,6 +138,7 @@ def test_run_ends_when_total_samples_of_all_members_reach_limit() -> None:
     """The node stops training, averages and finishes once all members together have reached the total."""
     node = start_node(samples_total=1_000)
     connect_peer(node, A, Phase.SETTLING, samples=900)
+    node.progress.model.load(900)
     effects = node.handle(STEP_REPORT, now=1.0)
     assert (
         node.phase == Phase.SETTLING
@@ -279,6 +281,7 @@ def test_node_that_has_stopped_refuses_offers() -> None:
     """Its model must stay as it is for the final mean."""
     node = start_node(samples_total=1_000)
     connect_peer(node, A, Phase.SETTLING, samples=900)
+    node.progress.model.load(900)
     node.handle(STEP_REPORT, now=1.0)
     effects = node.handle(ev.PayloadReceived(A, Header(PayloadKind.OFFER, 0, 1, 1), b"theirs"), 1.0)
     assert [send.message.code for send in effects_of_type(effects, ev.Send)] == ["NOT_READY"]

@@ -30,7 +30,7 @@ def train(progress: RunProgress, seconds: float, since: float = 0.0) -> int:
 
 
 def start_progress(membership: Membership, samples_total: int = 10**9, time_s: float = math.inf) -> RunProgress:
-    progress = RunProgress(membership, samples_total, time_s)
+    progress = RunProgress(membership, random.Random(1), samples_total, time_s)
     progress.begin(0, 0.0)
     return progress
 
@@ -52,17 +52,16 @@ def test_run_ends_at_sample_limit_or_time_limit(
     assert progress.fraction == 1.0 and progress.end == why and membership.status.wants_end
 
 
-def test_extrapolated_samples_do_not_end_the_run(membership: Membership) -> None:
-    """A trainer that stalls just before the end, to save or to evaluate, still makes its last steps."""
-    progress = start_progress(membership, samples_total=1_050)
-    for half_seconds in range(1, 21):
-        progress.on_steps(50 * half_seconds, half_seconds / 2)
-    progress.advance(11.0)
-    assert progress.fraction == 1.0 and progress.evaluation_is_due() and not progress.is_over
-    progress.on_steps(1_049, 11.01)
-    assert not progress.is_over
-    progress.on_steps(1_050, 11.02)
-    assert progress.is_over
+def test_progress_grows_by_work_and_not_by_samples(membership: Membership) -> None:
+    """A restarted trainer's totals begin anywhere, so only their increase counts."""
+    progress = RunProgress(membership, random.Random(1), 1_000)
+    progress.begin(700, 0.0)
+    progress.on_steps(710, 1.0, step_samples=1, work=5_000.0)
+    assert progress.samples == 10
+    progress.on_steps(750, 2.0, step_samples=1, work=5_010.0)
+    assert (progress.samples, membership.status.worth) == (20, 0.25)
+    assert progress.fraction_given_own_samples(758) == 0.022
+    assert progress.fraction_for_seconds(1.0) == pytest.approx(25 * 0.25 / 1_000)
 
 
 def test_progress_is_published_in_status(membership: Membership) -> None:
@@ -75,7 +74,7 @@ def test_progress_is_published_in_status(membership: Membership) -> None:
 
 def test_vote_to_end_is_withdrawn_when_node_leaves(membership: Membership) -> None:
     """If a user stops a node, that node's vote to end the run no longer counts."""
-    progress = RunProgress(membership, 10**9, target_accuracy=0.9)
+    progress = RunProgress(membership, random.Random(1), 10**9, target_accuracy=0.9)
     progress.begin(0, 0.0)
     for key in (A, B):
         update = Update(key, "x:1", incarnation=0, state=State.ALIVE, status=Status(sequence=1, phase=Phase.TRAINING))
@@ -88,43 +87,54 @@ def test_vote_to_end_is_withdrawn_when_node_leaves(membership: Membership) -> No
 
 def test_later_reports_can_undo_newcomers_conclusion_that_run_is_over(membership: Membership) -> None:
     """The first report may be false, and more reports correct the median."""
-    progress = RunProgress(membership, samples_total=10_000)
+    progress = RunProgress(membership, random.Random(1), samples_total=10_000)
     for key, swarm_samples in ((A, 10**15), (B, 100)):
         status = Status(sequence=1, phase=Phase.TRAINING, swarm_samples=swarm_samples)
         membership.on_updates(key, (Update(key, "x:1", incarnation=0, state=State.ALIVE, status=status),), now=0.0)
         progress.advance(1.0 if key == A else 2.0)
         assert progress.is_over == (key == A)
-    progress.begin(0, 3.0)
+    progress.begin(0, 3.0, donors_samples=[100])
     assert progress.fraction == 0.01 and not progress.is_over
 
 
 def test_joiner_skips_evaluations_scheduled_before_it_joined(membership: Membership) -> None:
     """A joining node starts at the swarm's progress, and evaluates only at the next scheduled point."""
-    update = Update(A, "x:1", incarnation=0, state=State.ALIVE, status=Status(1, Phase.TRAINING, swarm_samples=5_000))
-    membership.on_updates(A, (update,), now=0.0)
-    progress = start_progress(membership, samples_total=10_000)
+    progress = RunProgress(membership, random.Random(1), 10_000)
+    progress.begin(0, 0.0, donors_samples=[5_000])
     assert progress.fraction == 0.5 and not progress.evaluation_is_due()
+
+
+@pytest.mark.parametrize(
+    ("donors", "expected"), [([], 0), ([5_100], 5_100), ([5_100, 1e15], 5_100), ([5_100, 0], 5_000)]
+)
+def test_progress_comes_only_with_weights(membership: Membership, donors: list[float], expected: int) -> None:
+    """Untrained weights have none, whatever the peers say. Of a download's two donors, one may lie."""
+    for key in (A, B):
+        update = Update(key, "x:1", 0, State.ALIVE, Status(1, Phase.TRAINING, swarm_samples=5_000))
+        membership.on_updates(key, (update,), now=0.0)
+    progress = RunProgress(membership, random.Random(1), 10_000)
+    progress.advance(1.0)
+    progress.begin(3_000, 1.0, donors)
+    assert progress.samples == membership.status.swarm_samples == expected
 
 
 def test_progress_resumes_from_checkpoint(membership: Membership) -> None:
     """The samples, the run time and the evaluation count are all restored."""
     before = start_progress(membership, samples_total=10_000)
     train(before, seconds=50)
-    after = RunProgress(membership, samples_total=10_000)
-    after.restore(json.loads(json.dumps(before.state_dict())))
+    after = RunProgress(membership, random.Random(1), samples_total=10_000)
+    after.restore(json.loads(json.dumps(before.state_dict())), 5_000)
     after.begin(5_000, 1_000.0)
     assert (after.samples, after.run_s, after.evaluation_is_due()) == (5_000, 50.0, False)
 
 
 @pytest.mark.parametrize("saved_samples", [1_000, 1_020, 1_049])
-def test_resumed_progress_uses_actual_instead_of_extrapolated_samples(
-    membership: Membership, saved_samples: int
-) -> None:
-    """The saved total includes extrapolated samples, which are wrong if the trainer stalled to write the checkpoint."""
+def test_resumed_progress_includes_the_steps_since_the_last_report(membership: Membership, saved_samples: int) -> None:
+    """The trainer saves its weights a little after the protocol has saved its state."""
     before = start_progress(membership, samples_total=1_050)
     train(before, seconds=10)
     before.advance(11.0)
-    after = RunProgress(membership, samples_total=1_050)
-    after.restore(json.loads(json.dumps(before.state_dict())))
+    after = RunProgress(membership, random.Random(1), samples_total=1_050)
+    after.restore(json.loads(json.dumps(before.state_dict())), saved_samples)
     after.begin(saved_samples, 1_000.0)
-    assert before.samples == 1_100 and after.samples == saved_samples and not after.is_over
+    assert before.samples == 1_000 and after.samples == saved_samples and not after.is_over

@@ -27,11 +27,10 @@ class RestartedNode:
 
     def __init__(self, samples: int = SAVED, run_s: float = 0.0) -> None:
         self.membership = Membership(b"m" * 32, "m:1", random.Random(1))
-        self.progress = RunProgress(self.membership, TOTAL, time_s=1_000.0)
-        # In a checkpoint, "ordinary" is the samples of a median node, and "entries" holds the other members' samples.
+        self.progress = RunProgress(self.membership, random.Random(1), TOTAL, time_s=1_000.0)
         # "looks" counts all evaluations, and "looks_since" those since the best accuracy.
-        state = {"samples": samples, "run_s": run_s, "ordinary": 0.0, "entries": {}, "looks": 0}
-        self.progress.restore(state | {"stopping": {"best": 0.0, "looks_since": 0}})
+        state = {"samples": samples, "run_s": run_s, "looks": 0}
+        self.progress.restore(state | {"stopping": {"best": 0.0, "looks_since": 0}}, own_samples=0)
         self.resuming = Resuming(self.progress)
         self.resuming.begin(((A, "a:1"), (B, "b:1,b:2")), 0.0)
         self.source = Source.UNDECIDED
@@ -80,8 +79,7 @@ def test_status_of_joining_member_does_not_decide_source() -> None:
     assert restarted.resuming.choose(0.2) == Source.SWARM
 
 
-def test_run_time_decides_source_while_members_withhold_their_totals() -> None:
-    """A member that has just joined publishes its run time, but not yet the swarm's samples."""
+def test_run_time_decides_source_in_a_run_that_is_limited_by_time() -> None:
     for run_s, source in ((510.0, Source.OWN), (530.0, Source.SWARM)):
         restarted = RestartedNode(run_s=500.0)
         restarted.receive_status(A, Phase.TRAINING, run_s=run_s)
@@ -113,15 +111,14 @@ def test_late_peer_report_triggers_download_only_soon_after_restart() -> None:
     assert not advanced.is_far_behind_peer(A, samples=SAVED + TOTAL // 4) and not advanced.resuming.may_still_download
 
 
-def test_correction_of_progress_estimate_does_not_hide_that_swarm_is_ahead() -> None:
-    """The node's estimate soon jumps to its peers' estimate, so the lag must be measured before that jump."""
+def test_members_that_are_heard_of_later_can_show_that_swarm_is_ahead() -> None:
     restarted = RestartedNode()
     restarted.receive_status(A, Phase.TRAINING, samples=SAVED + 1_000)
     assert restarted.resuming.choose(0.1) == Source.OWN
     restarted.progress.begin(0, 0.1)
     assert [restarted.is_far_behind_peer(peer, samples=SAVED + TOTAL // 4) for peer in (B, b"c" * 32)] == [False, True]
     restarted.progress.advance(0.5)
-    assert restarted.progress.fraction > 0.74
+    assert restarted.progress.fraction == 0.5, "the progress is that of our own model"
 
 
 @pytest.mark.slow

@@ -63,11 +63,13 @@ def start_swarm(count: int, seed: int, settings: SwarmSettings, spread: float = 
     ],
 )
 def test_progress_estimate_is_accurate_under_churn_and_unequal_speeds(count: int, seed: int) -> None:
-    """Every estimate is within 2 % of the truth, and estimates differ from each other by at most 1 %.
+    """Every estimate is within 1 % of the run from the truth, and from every other estimate.
 
-    With 64 nodes they may differ by 1.5 %, since each node consults only 32 members and its information is older.
+    With 64 nodes it may be 1.5 %, since it takes longer until all know how many they are.
     """
-    swarm = start_swarm(count, seed, SwarmSettings(), spread=10)
+    total = int(count * 200 * SAMPLES_PER_S * 0.4)  # about 200 s at the members' mean speed
+    bound = 0.01 if count < 64 else 0.015
+    swarm = start_swarm(count, seed, SwarmSettings(samples_total=total), spread=10)
     rng = random.Random(seed)
     swarm.run(60 if count < 64 else 100)  # until every node has heard of every other
     for round_ in range(4 if count < 64 else 1):
@@ -75,16 +77,18 @@ def test_progress_estimate_is_accurate_under_churn_and_unequal_speeds(count: int
         swarm.add(f"j{round_}", (swarm.alive()[0].name,), Timing(step_s=STEP_S * 10 ** rng.random()))
         swarm.run(20)
         true_samples = total_samples(swarm)
-        relative_errors = [node.node.progress.samples / true_samples - 1 for node in training_nodes(swarm)]
-        assert -0.02 < min(relative_errors) and max(relative_errors) < 0.02, (round_, relative_errors)
-        assert max(relative_errors) - min(relative_errors) < (0.01 if count < 64 else 0.015), (round_, relative_errors)
+        errors = [(node.node.progress.samples - true_samples) / total for node in training_nodes(swarm)]
+        assert max(map(abs, errors)) < bound and max(errors) - min(errors) < bound, (round_, errors)
         run_s = [node.node.progress.run_s - swarm.world.now() for node in training_nodes(swarm)]
         assert max(map(abs, run_s)) < 1.5
 
 
 @pytest.mark.slow
 def test_newcomer_adopts_swarms_learning_rate() -> None:
-    """Newcomers join at 50 % and 75 % of a two-minute run, and are compared after their own warm-up."""
+    """Newcomers join at 50 % and 75 % of a two-minute run, and are compared after their own warm-up.
+
+    Members pass on their work in steps of 0.5 % of the run, which at 75 % change the rate by 4 %.
+    """
     swarm = start_swarm(4, 3, SwarmSettings(samples_total=int(4 * 120 * SAMPLES_PER_S)))
     for share in (0.5, 0.75):
         assert swarm.run(300, lambda share=share: swarm.nodes["n0"].node.progress.fraction >= share)
@@ -92,7 +96,7 @@ def test_newcomer_adopts_swarms_learning_rate() -> None:
         assert swarm.run(5, lambda newcomer=newcomer: newcomer.node.phase == Phase.TRAINING)
         swarm.run(2 * 8 * STEP_S)  # the newcomer's warm-up of 16 steps
         others = [learning_rate(node) for node in training_nodes(swarm) if node is not newcomer]
-        assert all(abs(learning_rate(newcomer) / other - 1) < 0.02 for other in others), (
+        assert all(abs(learning_rate(newcomer) / other - 1) < 0.04 for other in others), (
             share,
             learning_rate(newcomer),
             others,

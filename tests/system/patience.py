@@ -41,10 +41,8 @@ def be_patient(patch: MonkeyPatch) -> None:
         node_start, "join_swarm", lambda transport, ticket, _, spec: join_swarm(transport, ticket, TIMEOUT_S, spec)
     )
 
-    # The progress is the sum of the reported counts: not extrapolated, not corrected, and valid as soon as a member has
-    # joined. Probes carry the counts, so frequent reports and probes keep that sum current.
-    patch.setattr("gossip.protocol.run_state.contributions.Contributions.age_s", lambda *_: 0.0)
-    patch.setattr("gossip.protocol.run_state.clock.DEAD_BAND_S", TIMEOUT_S)
-    patch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.0)
+    # Frequent reports, offers and probes keep the progress current. A stalled member is not too far behind to count.
+    patch.setattr("gossip.protocol.run_state.model_progress.SLACK_S", TIMEOUT_S)
+    patch.setattr("gossip.protocol.run_state.model_progress.OFFER_EVERY_S", 0.1)
     patch.setattr("gossip.loop.trainer.REPORT_S", 0.05)
     patch.setattr("gossip.protocol.members.membership.PROBE_INTERVAL_S", 0.1)

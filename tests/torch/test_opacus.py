@@ -190,7 +190,6 @@ def test_a_fast_member_waits_for_a_slow_one(tmp_path: Path, monkeypatch: Any, is
     If both use Opacus, the run ends when both have stopped, although its total step count has not been reached.
     """
     monkeypatch.setattr(final_mean, "TRAINING_WAIT_S", TIMEOUT_S / 3)
-    monkeypatch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.0)
     fast = Loop(tmp_path / "fast").private()
     slow = Loop(tmp_path / "slow", data_seed=2)
     first = fast.join(private_steps=EPOCH)

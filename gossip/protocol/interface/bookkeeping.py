@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 import random
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TypeVar
 
+REPORTS_FOR_MEDIAN_MIN = 3  # with fewer reports, a single false one can determine the median
 K = TypeVar("K")
 V = TypeVar("V")
 
@@ -57,3 +59,9 @@ class SmoothedTime:
     def timeout_estimate_s(self) -> float:
         """The time within which nearly all answers come."""
         return 2 * self.mean_s + 4 * self.deviation_s
+
+
+def lower_median(values: Iterable[float]) -> float:
+    """Returns the lower median, or 0 if there are no values. If one of two values is inflated, it has no effect."""
+    ordered = sorted(values)
+    return ordered[(len(ordered) - 1) // 2] if ordered else 0.0

@@ -19,7 +19,7 @@ import unicodedata
 from dataclasses import dataclass, field
 from typing import ClassVar, TypeVar
 
-VERSION = 7
+VERSION = 8
 KEY_BYTES = 32
 ADDRESS_CHARS_MAX = 128  # maximum length of a node's addresses, in messages and everywhere else
 SIGNATURE_BYTES = 64
@@ -192,7 +192,7 @@ class Status:
     links: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
-    swarm_samples: int = 0  # this member's estimate of the samples that all members have trained on (clock.py)
+    swarm_samples: int = 0  # how far this member's model has come, in the recipe's samples (model_progress.py)
     run_s: float = 0.0  # this member's estimate of the elapsed run time
     wants_end: bool = False  # a stopping criterion holds for this member
     members: int = 0  # number of live members that this member knows of, including itself
@@ -229,6 +229,7 @@ class Status:
     proposes_cooldown: bool = False  # the member has seen most members on a plateau (early_stopping.py)
     metrics: tuple[Metric, ...] = ()  # what a user's loop has measured on its held-out samples (run_state/metrics.py)
     summary: bytes = b""  # the common model's losses on the member's held-out samples (models/calibration.py)
+    worth: float = 1.0  # what one of the member's recent samples adds to `swarm_samples`, from 0 to 1
 
     @property
     def ignored_names(self) -> list[str]:
@@ -277,6 +278,7 @@ class Status:
             _require(0 <= name < 2**32 and math.isfinite(value) and 0 < samples < 2**32, "a metric is out of range")
         _require(0 <= self.samples_per_s < 1e12 and 0 <= self.run_s < 1e12, "a rate or a time is out of range")
         _require(math.isfinite(self.loss) and -1 <= self.accuracy <= 1, "loss or accuracy is out of range")
+        _require(0 <= self.worth <= 1, "the worth of a sample is out of range")
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,6 +358,31 @@ class Members:
 
     def __post_init__(self) -> None:
         _require(len(self.updates) <= MEMBERS_MAX, f"more than {MEMBERS_MAX} members")
+
+
+@dataclass(frozen=True, slots=True)
+class ProgressOffer:
+    """Asks the receiver to average its model's progress with the sender's. Answered by ProgressAnswer."""
+
+    number: int  # identifies the offer
+    value: float  # in the recipe's samples (run_state/model_progress.py)
+
+    def __post_init__(self) -> None:
+        _require(0 <= self.number < 2**32 and 0 <= self.value <= COUNT_MAX, "a number is out of range")
+
+
+@dataclass(frozen=True, slots=True)
+class ProgressAnswer:
+    """Says what the sender has added to its progress, which the receiver then subtracts from its own."""
+
+    number: int
+    value: float  # the sender's progress before that
+    moved: float = 0.0
+    is_accepted: bool = False  # False if the sender has no model, or the two are too far apart to be averaged
+
+    def __post_init__(self) -> None:
+        _require(0 <= self.number < 2**32 and 0 <= self.value <= COUNT_MAX, "a number is out of range")
+        _require(abs(self.moved) <= COUNT_MAX, "a number is out of range")
 
 
 @dataclass(frozen=True, slots=True)
@@ -693,6 +720,8 @@ Message = (
     | Introduction
     | MeanState
     | SliceRequest
+    | ProgressOffer
+    | ProgressAnswer
     | Unknown
 )
 
@@ -720,11 +749,13 @@ class Header:
     # Time stamps to measure queueing delay, in ticks of queueing_delay.py; 0 for a fragment or a piece.
     sent_at: int = 0  # the sending time on the sender's clock, whose origin is arbitrary
     lag: int = 0  # in an answer: arrival of the offer by the answering node's clock, minus the offer's `sent_at`
+    progress: float = 0.0  # in a fragment: how far the donor's model has come, in the recipe's samples
 
     def __post_init__(self) -> None:
         for count in (self.incarnation, self.number, self.sent_at, self.lag):
             _require(0 <= count < 2**32, "a header field is out of range")
         _require(0 <= self.step <= COUNT_MAX, "a header's step is out of range")
+        _require(0 <= self.progress <= COUNT_MAX, "a header's progress is out of range")
 
 
 def is_name(text: str) -> bool:

@@ -28,11 +28,10 @@ class Member:
     incarnation: int
     state: State
     status: Status
-    heard_at: float  # when `status` last changed; the member's sample count is extrapolated from this time
+    heard_at: float  # when `status` last changed; the member's run time is extrapolated from this time
     is_first_hand: bool = False  # the member sent `status` to us itself, so it was current at `heard_at`
     since: float = 0.0  # when `state` last changed
     cleared_at: float = -math.inf  # when a message from the member last ended our suspicion that it had crashed
-    returned_at: float = -math.inf  # when the member was last found alive after it had counted as dead or gone
     sends_left: int = 0  # how many more times we will gossip the member's latest change of state
     report: Status | None = None  # the last first-hand status; None if the member left before the end of the run
     report_at: float = 0.0  # when `report` arrived

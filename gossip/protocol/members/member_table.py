@@ -34,9 +34,6 @@ class MemberTable(dict[bytes, Member]):
         self.suspects: dict[bytes, Member] = {}
         self.ending_members: dict[bytes, None] = {}  # members that want the run to end, or have ended it
         self.scores_by_member: dict[bytes, ReportedScores] = {}  # per-class scores of the members that report any
-        # Members that were added, updated or removed since their samples were last counted
-        # (run_state/contributions.py).
-        self.changed: dict[bytes, None] = {}
         self._living: OrderedDict[bytes, Member] = OrderedDict()  # oldest status first
         self._gone: dict[bytes, Member] = {}
         self._keys_by_liveness = {True: IndexedSet(), False: IndexedSet()}  # keys by is_alive, for `draw`
@@ -45,7 +42,7 @@ class MemberTable(dict[bytes, Member]):
         if key in self:
             del self[key]
         super().__setitem__(key, member)
-        self._mark_changed(member)
+        self._index_status(member)
         self._add_to_indices(member)
 
     def __delitem__(self, key: bytes) -> None:
@@ -53,7 +50,6 @@ class MemberTable(dict[bytes, Member]):
         self.pending.set_remaining(self[key], 0)
         self.ending_members.pop(key, None)
         self.scores_by_member.pop(key, None)
-        self.changed[key] = None
         super().__delitem__(key)
 
     # -- Changes -------------------------------------------------------------------------------------
@@ -61,27 +57,23 @@ class MemberTable(dict[bytes, Member]):
     def record_status(self, member: Member, update: Update, now: float, first_hand: bool) -> None:
         """Record a status of `member`, received directly (`first_hand`) or through a peer, and update the indices."""
         if member.record_status(update, now, first_hand):
-            self._mark_changed(member)
+            self._index_status(member)
             if member.is_alive:
                 self._living.move_to_end(member.key)
 
     def set_state(self, member: Member, state: State, now: float) -> None:
         """Set the state that `member` is believed to be in."""
         self._remove_from_indices(member)
-        if not member.is_alive and state <= State.SUSPECT:
-            member.returned_at = now
         member.state = state
         member.since = now
         self._add_to_indices(member)
-        self.changed[member.key] = None
 
     def on_stall(self, seconds: float) -> None:
         """Exclude `seconds` of process suspension from the age of all statuses. Peers may have been suspended too."""
         for member in self.values():
             member.heard_at += seconds
 
-    def _mark_changed(self, member: Member) -> None:
-        self.changed[member.key] = None
+    def _index_status(self, member: Member) -> None:
         if member.status.wants_end or member.status.phase in ENDING_PHASES:
             self.ending_members[member.key] = None
         elif self.ending_members:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import heapq
 import math
 import random
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -147,7 +147,6 @@ class Membership:
         """Record how many members this node has lost contact with. Pass 0 once it has a link again."""
         self.cut_off_from = members
         self.set_status(cut_off_from=members)
-        self.members.changed |= dict.fromkeys(self.members)  # forces a recount of every member's samples
 
     def set_address(self, address: str) -> None:
         """Change our own address ("" if nobody can dial us).
@@ -276,7 +275,7 @@ class Membership:
         return effects + self._on_contact(probe.target, now)
 
     def ban(self, key: bytes, now: float) -> list[Effect]:
-        """Mark a banned member as LEFT, regardless of later reports. Its samples still count towards the progress."""
+        """Mark a banned member as LEFT, regardless of later reports."""
         self.banned[key] = None
         member = self.members.get(key)
         if member is None:
@@ -322,18 +321,6 @@ class Membership:
         """Send our own record to all linked peers now instead of with the next probes."""
         return [effect for peer in linked for effect in self.on_link_up(peer)]
 
-    def broadcast_status(self, linked: Collection[bytes]) -> list[Effect]:
-        """Send our record to all linked peers now. Add other members' records unless the swarm is fully connected.
-
-        The swarm counts as fully connected if we are linked with every member, and at most one member cannot be dialed.
-        """
-        if len(linked) < self.members.alive_count or self.members.suspects:
-            return self.broadcast_updates(linked)
-        others = self.alive()
-        if any(member.key not in linked for member in others) or sum(not member.address for member in others) > 1:
-            return self.broadcast_updates(linked)
-        return [Send(peer, msg.News((self.own_update(),))) for peer in linked]
-
     # -- Merging -------------------------------------------------------------------------------------
 
     def _refute(self, update: Update, now: float) -> list[Effect]:
@@ -360,7 +347,7 @@ class Membership:
             self._drop_expired_members(now, room_for=1)
         if len(self.members) >= MEMBERS_KNOWN_MAX:
             return [Emit("members_full", {"peer": update.key.hex()[:8]})]
-        # Members that are dead or have left are added too, because their samples count towards the progress.
+        # Members that are dead or have left are added too, because they may have voted to end the run.
         identity = (update.key, update.address, update.incarnation)
         state = State(update.state)
         member = Member(*identity, state, update.status, now, is_first_hand=first_hand, since=now, cached_update=update)

@@ -15,7 +15,15 @@ from collections import Counter
 from itertools import count
 
 from gossip.protocol.interface.events import Effect, Emit, ReadFragment, Send, SendPayload
-from gossip.protocol.interface.messages import FragmentRequest, Header, PayloadKind, Refusal, Update, fingerprint_index
+from gossip.protocol.interface.messages import (
+    COUNT_MAX,
+    FragmentRequest,
+    Header,
+    PayloadKind,
+    Refusal,
+    Update,
+    fingerprint_index,
+)
 from gossip.protocol.members.membership import Membership, is_alive_with_model
 
 JOINERS_MAX = 4  # maximum number of newcomers that are served concurrently; each occupies a *slot*
@@ -87,11 +95,11 @@ class Donor:
         """Return whether a newcomer was recently refused because of the upload cap, and will ask again."""
         return now - self._refused_for_upload_cap_at < SLOT_IDLE_S
 
-    def on_ready(self, peer: bytes, index: int, body: bytes | None, step: int) -> list[Effect]:
+    def on_ready(self, peer: bytes, index: int, body: bytes | None, step: int, progress: float = 0.0) -> list[Effect]:
         self.serving.remove((peer, index))
         if body is None:
             return [self._refuse(peer, index, "NOT_FINITE")]
-        header = Header(PayloadKind.FRAGMENT, self._incarnation, index, step)
+        header = Header(PayloadKind.FRAGMENT, self._incarnation, index, step, progress=min(progress, COUNT_MAX))
         return [
             SendPayload(peer, header, body),
             Emit("fragment_given", {"peer": peer.hex()[:8], "index": index}),

@@ -9,9 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from gossip.protocol.interface.bookkeeping import REPORTS_FOR_MEDIAN_MIN, lower_median
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
-from gossip.protocol.run_state.clock import REPORTS_FOR_MEDIAN_MIN
-from gossip.protocol.run_state.contributions import lower_median
 
 # A loss is clearly worse than a baseline if it exceeds WORSE_FACTOR * baseline + WORSE_LOSS_MARGIN. The offset matters
 # when losses are small. Honest nodes of a non-IID swarm differ a lot: one node's loss can be eight times another's, and

@@ -87,6 +87,7 @@ class _DonorRecord:
     interval: SmoothedTime = field(default_factory=SmoothedTime)  # time between two fragments from this donor
     backoff: Backoff = field(default_factory=lambda: Backoff(BACKOFF_FIRST_S))
     is_distrusted: bool = False
+    model_samples: float = 0.0  # how far its model had come at its latest fragment
     window: int = PENDING_REQUESTS_MAX
 
     def on_fragment(self, asked_at: float, now: float) -> None:
@@ -153,6 +154,11 @@ class Joiner:
     def donors(self) -> dict[bytes, int]:
         """The number of fragments received from each donor."""
         return dict(Counter(peer for copies in self._copies for peer in copies))
+
+    @property
+    def donors_samples(self) -> list[float]:
+        """The progress of each donor's model, in the recipe's samples."""
+        return [self._donor_records[peer].model_samples for peer in self.donors]
 
     @property
     def share(self) -> float:
@@ -252,6 +258,7 @@ class Joiner:
             for other in self._donor_records.values():
                 other.requests.pop(index, None)
         self._fragments_being_loaded[peer, index] = True
+        self._donor_records[peer].model_samples = header.progress
         return [*effects, LoadFragment(peer, header, body, keep=index in self._audited_fragments)]
 
     def on_loaded(self, peer: bytes, index: int, now: float, linked: Iterable[bytes]) -> list[Effect]:

@@ -1,9 +1,9 @@
 """Decides whether a restarted node continues from its checkpoint or downloads the swarm's current model (*state*).
 
-Every member keeps a *progress estimate*: the samples that all members have trained on, and the elapsed run time
-(run_state/clock.py). A restarted node waits briefly for the estimate of a training member, and compares it with the
-estimate in its checkpoint. If the swarm is only slightly ahead, or no member answers, the node keeps its checkpoint. If
-the swarm is far ahead, the node downloads the state, but keeps its identity and counters.
+Every member keeps a *progress estimate*: how far its model has come, and the elapsed run time (run_state/progress.py).
+A restarted node waits briefly for the estimate of a training member, and compares it with the estimate in its
+checkpoint. If the swarm is only slightly ahead, or no member answers, the node keeps its checkpoint. If the swarm is
+far ahead, the node downloads the state, but keeps its identity and counters.
 
 Peers may become reachable only later. A node that has kept its checkpoint therefore goes on comparing until it has
 trained for the fraction PROGRESS_LAG_MAX of the run.
@@ -85,22 +85,20 @@ class Resuming:
 
     def choose(self, now: float) -> Source:
         """Return the source of our state, or UNDECIDED while we still wait for a report from a training member."""
-        swarm_estimate = self._progress.clock.median_peer_estimate()
+        swarm_estimate = self._progress.median_peer_estimate()
         if swarm_estimate is None and self._awaited_seeds and now < self._deadline:
             return Source.UNDECIDED
         self._deadline = math.inf
         self._waits_for_report &= swarm_estimate is None
-        # Members that have just joined publish only a run time. Once training starts, that time is adopted as our own,
-        # and the lag can no longer be measured.
-        swarm_estimate = swarm_estimate or (0.0, self._progress.clock.median_peer_run_s())
-        return Source.SWARM if self._is_far_ahead(swarm_estimate, self._checkpoint_estimate) else Source.OWN
+        is_behind = swarm_estimate is not None and self._is_far_ahead(swarm_estimate, self._checkpoint_estimate)
+        return Source.SWARM if is_behind else Source.OWN
 
     def is_far_behind(self, estimated_progress: tuple[float, float]) -> bool:
         """Return whether the swarm is far ahead of `estimated_progress`, our estimate from before the last message."""
         self.may_still_download = self.may_still_download and (
             self._waits_for_report or not self._is_far_ahead(estimated_progress, self._checkpoint_estimate)
         )
-        swarm_estimate = self._progress.clock.median_peer_estimate() if self.may_still_download else None
+        swarm_estimate = self._progress.median_peer_estimate() if self.may_still_download else None
         self._waits_for_report &= swarm_estimate is None
         return swarm_estimate is not None and self._is_far_ahead(swarm_estimate, estimated_progress)
 

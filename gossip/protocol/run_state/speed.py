@@ -1,8 +1,16 @@
-"""Measures the throughput of this node's trainer, and estimates the samples processed since its last report."""
+"""Measures the throughput of this node's trainer, and adds up the speeds that the members claim.
+
+A member's *work* is its samples, each weighted by what it is worth to the run.
+"""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
+
+from gossip.protocol.exchanging.data_weight import CLAIM_FACTOR_MAX, bounded
+from gossip.protocol.interface.bookkeeping import lower_median
+from gossip.protocol.interface.messages import Phase, Status
 
 WINDOW_S = 5.0  # the speed is averaged over this time, because a single report is too noisy on a slow node
 LONG_STEP_S = 0.1  # after a step that takes at least this long, the run's progress is updated immediately
@@ -16,11 +24,10 @@ class Speed:
         self.samples = 0  # the trainer's total sample count at its last report
         self._last_report_at = 0.0
         self._report_interval_s = 0.0  # time between the last two reports
-        self._step_samples = 0.0  # samples per step; 0 if unknown
+        self.step_samples = 0.0  # samples per step; 0 if unknown
+        self.worth = 1.0  # the work per sample in the last report
+        self._work = 0.0  # the trainer's total at its last report
         self._was_single_step = False  # whether the last report covered a single step
-        # Whether the trainer has ever reported. This stays true after a pause, when `initial_per_s` holds the speed
-        # from before the pause.
-        self.is_measured = False
         self._reports: deque[tuple[float, int]] = deque()  # (time, samples) of reports within WINDOW_S
 
     def restart(self, samples: int, now: float) -> None:
@@ -29,10 +36,15 @@ class Speed:
         self._report_interval_s = 0.0
         self._reports = deque([(now, samples)])
 
-    def on_sample_count(self, samples: int, now: float, step_samples: float = 0.0) -> None:
-        """Records the trainer's total sample count. `step_samples` is the number per step, or 0 if unknown."""
-        self.is_measured = True
-        self._step_samples = step_samples
+    def on_report(self, samples: int, work: float | None, step_samples: float, now: float) -> float:
+        """Records the trainer's totals, as in `StepsDone`, and returns the work since its last report."""
+        new_samples = max(0, samples - self.samples)
+        # The total may begin at any value, but a sample is never worth more than 1.
+        new_work = new_samples if work is None else min(new_samples, max(0.0, work - self._work))
+        self._work = work or 0.0
+        if new_samples:
+            self.worth = new_work / new_samples
+            self.step_samples = step_samples
         self._was_single_step = samples - self.samples <= step_samples
         self._report_interval_s = now - self._last_report_at
         self._last_report_at = now
@@ -41,6 +53,7 @@ class Speed:
             self._reports.popleft()
         if not self._reports or now - self._reports[-1][0] >= WINDOW_S / 10:
             self._reports.append((now, samples))
+        return new_work
 
     def on_stall(self, seconds: float) -> None:
         """Excludes `seconds` of process suspension from the measurement."""
@@ -63,10 +76,57 @@ class Speed:
         is_silent = now - self._last_report_at > max(WINDOW_S, 2 * elapsed_s)
         return (self.samples - start_samples) / (now - start_time if is_silent else elapsed_s)
 
-    def samples_since_report(self, now: float) -> float:
-        """Returns an estimate of the samples in the steps that have finished since the last report.
 
-        The estimate covers at most one reporting interval, and excludes the step in progress. It is therefore 0 for a
-        trainer that reports every step.
-        """
-        return max(0.0, min(now - self._last_report_at, self._report_interval_s) * self.per_s(now) - self._step_samples)
+class SwarmSpeed:
+    """The speeds of all members at the last `count`. Each claim is bounded by a multiple of the median."""
+
+    def __init__(self) -> None:
+        self.own = Speed()
+        self.peers = 0  # live members that hold a model, without this one
+        self.peer_progress: list[float] = []  # what their statuses claim
+        self.training = 0  # members that train, with this one
+        self.work_per_s = 0.0
+        self.speed_up = 0.0  # `work_per_s` over the samples per second of the fastest member; 0 if unknown
+        self.mean_worth = 1.0
+        self.per_own_work = 1.0  # the swarm's work for each unit of ours, but at most the number of members
+        self.peers_limit_per_s = 0.0  # the peers' work, if those that have just stopped were as fast as we are
+        self.max_plausible_per_s = 0.0  # the most samples per second to believe of one member; 0 if unknown
+
+    @property
+    def step_work(self) -> float:
+        return self.own.step_samples * self.own.worth
+
+    def count(self, peers: Sequence[Status], is_training: bool, now: float) -> None:
+        """Adds up the speeds. A peer that states none is assumed to be like this member."""
+        own_per_s = self.own.per_s(now)
+        claims = [(own_per_s, self.own.worth, is_training)]
+        for peer in peers:
+            per_s, worth = (peer.samples_per_s, peer.worth) if peer.samples_per_s else (own_per_s, self.own.worth)
+            claims.append((per_s, worth, peer.phase == Phase.TRAINING))
+        # During a first step, zeros keep one false claim from being the median. A member that waits has no such step.
+        known = [per_s for per_s, _, trains in claims if per_s or trains]
+        self.max_plausible_per_s = CLAIM_FACTOR_MAX * lower_median(known)
+        claims = [(min(per_s, self.max_plausible_per_s), worth, trains) for per_s, worth, trains in claims]
+        training = [(per_s, worth) for per_s, worth, trains in claims if trains]
+        self.peers = len(peers)
+        self.peer_progress = [peer.swarm_samples for peer in peers]
+        self.training = len(training)
+        self.peers_limit_per_s = sum(per_s * worth for per_s, worth, _ in claims[1:])
+        self.work_per_s, self.speed_up = work_and_speed_up(training)
+        self.mean_worth = self.work_per_s / sum(per_s for per_s, _ in training) if self.work_per_s else 1.0
+        own_work_per_s = own_per_s * self.own.worth
+        self.per_own_work = max(1.0, min(len(claims), self.work_per_s / own_work_per_s)) if own_work_per_s else 1.0
+
+
+def work_and_speed_up(claims: Sequence[tuple[float, float]]) -> tuple[float, float]:
+    """Returns the members' work per second, and its ratio to the samples per second of the fastest; 0 if unknown.
+
+    Args:
+        claims: Each training member's samples per second, and what one of them is worth.
+    """
+    claims = [claim for claim in claims if claim[0]]
+    if not claims:
+        return 0.0, 0.0
+    speeds = bounded([per_s for per_s, _ in claims])
+    work_per_s = sum(per_s * worth for per_s, (_, worth) in zip(speeds, claims, strict=True))
+    return work_per_s, work_per_s / max(speeds)
