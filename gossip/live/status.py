@@ -3,7 +3,8 @@
 In a report, "heard_s" is the age of a member's status in seconds, and "cut_off_from" is the number of members that it
 has lost contact with. "ignores" lists the peers that it treats as outliers, and "disputes" names its only peer if that
 peer's model is far away. "limit" is what keeps it from exchanging more. "owner_wants" holds the settings that the run's
-owner has changed by command.
+owner has changed by command. "worth" is what one of a member's samples adds to the run's progress, "work_per_s" is the
+sum of the samples per second weighted by that, and "speed_up" compares it with the fastest member alone.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from gossip.net.member_names import Claim
 from gossip.observe import read_events
 from gossip.protocol.interface.messages import SCORES_MAX, Limit, Phase, State
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, parse_command_value
+from gossip.protocol.run_state.speed import work_and_speed_up
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
 from gossip.spec.units import parse_duration
@@ -107,7 +109,7 @@ def _past_node_report(node: NodeHistory, heard_s: float) -> Report:
         "key": node.key, "name": node.name, "address": node.address, "state": node.state, "phase": "", "incarnation": 0,
         "step": 0, "samples": 0, "samples_per_s": 0.0, "loss": None, "accuracy": None, "links": 0, "bytes_sent": 0,
         "bytes_received": 0, "heard_s": round(max(0.0, heard_s), 1), "progress": 0.0, "relayed_links": 0,
-        "cut_off_from": 0, "ignores": [], "is_ignored": False, "disputes": "", "limit": None,
+        "cut_off_from": 0, "ignores": [], "is_ignored": False, "disputes": "", "limit": None, "worth": 1.0,
     }  # fmt: skip
     logged_values = {name: node.metrics[name] for name in defaults if name in node.metrics and name != "key"}
     return defaults | logged_values | _version_and_name_fields(None)
@@ -139,10 +141,11 @@ def _swarm_summary(
 ) -> Report:
     """Return the swarm's totals and progress, and an estimate of when the run ends."""
     statuses = [member.update.status for member in alive_members]
-    sample_counts = [status.swarm_samples for status in statuses if status.swarm_samples]
-    samples = int(statistics.median(sample_counts)) if sample_counts else sum(status.samples for status in statuses)
+    sample_counts = [status.swarm_samples for status in statuses if status.phase != Phase.JOINING]
+    samples = int(statistics.median(sample_counts)) if sample_counts else 0
     run_s = statistics.median([status.run_s for status in statuses]) if statuses else 0.0
     rate = sum(status.samples_per_s for status in statuses)
+    work_per_s, speed_up = work_and_speed_up([(status.samples_per_s, status.worth) for status in statuses])
     total = (
         int(parse_command_value("set samples", owner_settings["samples"]))
         if "samples" in owner_settings
@@ -150,7 +153,7 @@ def _swarm_summary(
     )
     limit_s = parse_duration(experiment.train.time) if experiment.train.time else None
     progress_fractions = [samples / total, *([run_s / limit_s] if limit_s else [])]
-    remaining_times_s = [(total - samples) / rate] if rate > 0 else []
+    remaining_times_s = [(total - samples) / work_per_s] if work_per_s > 0 else []
     if limit_s is not None and rate > 0:
         remaining_times_s.append(limit_s - run_s)
     return {
@@ -163,6 +166,8 @@ def _swarm_summary(
         "samples_total": total,
         "time_s": limit_s,
         "samples_per_s": round(rate, 4),
+        "work_per_s": round(work_per_s, 4),
+        "speed_up": round(speed_up, 2) or None,
         "run_s": round(run_s, 1),
         "progress": round(min(1.0, max(progress_fractions)), 5),
         "ends_in_s": round(max(0.0, min(remaining_times_s)), 1) if remaining_times_s else None,
@@ -194,6 +199,7 @@ def _node_report(member: MemberRecord, names: dict[str, str], latest_s: float) -
         "step": status.step,
         "samples": status.samples,
         "samples_per_s": round(status.samples_per_s, 4),
+        "worth": status.worth,
         "loss": round(status.loss, 5),
         "accuracy": status.accuracy if status.accuracy >= 0 else None,
         "links": status.links,

@@ -36,6 +36,7 @@ from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.interface.events import UNKNOWN_SIZE, DataSize
 from gossip.protocol.interface.messages import OWNERS_MAX
 from gossip.protocol.run_state.metrics import Reading
+from gossip.protocol.run_state.speed_up import speed_up_text
 
 MEAN_WITHIN_S = 30.0  # default timeout for downloading peers' models in `mean`
 STEP_COUNT_WAIT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it
@@ -457,6 +458,8 @@ class LoopMember(JoinedModel):
     def _report(self, outcome: Outcome | None) -> None:
         if outcome is not None and outcome.digest:
             self._node.notify(f"the common model is {outcome.digest}, the mean of {outcome.models} members' models")
+            if self._node.speed_up:
+                self._node.notify(f"the swarm was {speed_up_text(self._node.speed_up)}")
         elif outcome is not None and outcome.note:
             warnings.warn(f"the final averaging is incomplete: {outcome.note}", stacklevel=4)
         if self._final_file is not None and self._final_file.notice:

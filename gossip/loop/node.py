@@ -138,6 +138,7 @@ class BackgroundNode:
         self.folder: Path | None = None
         self.is_over = False  # the run's steps are done, or its owner has stopped it
         self.outcome: Outcome | None = None  # which model this member ends with, once that is decided
+        self.speed_up: float | None = None  # over the fastest member alone, in the run so far
         self.notify = options.on_notice  # shows a line to the user
         self.has_ended = threading.Event()
         self._trainer = trainer
@@ -369,6 +370,7 @@ class BackgroundNode:
         self.total_steps = node.progress.samples_total
         self.is_over = self.is_over or node.ending.has_begun
         self.outcome = node.ending.outcome
+        self.speed_up = node.progress.speed_up.mean
         if node.handled_besides_training != self._handled_besides_training:
             self._handled_besides_training = node.handled_besides_training
             self._update_members(node)

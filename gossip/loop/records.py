@@ -12,7 +12,9 @@ def member_records(node: Node) -> list[dict[str, Any]]:
     """Return a record for this member, then one for each peer in key order, including departed and dead peers."""
     local_record = _record(node.settings.key, "alive", node.membership.status) | {"is_self": True}
     peers = sorted(node.membership.members.values(), key=lambda member: member.key)
-    return [local_record, *(_record(peer.key, State(peer.state).name.lower(), peer.status) for peer in peers)]
+    records = [local_record, *(_record(peer.key, State(peer.state).name.lower(), peer.status) for peer in peers)]
+    swarm = {"speed_up": round(node.progress.speed.speed_up, 2) or None}  # over the fastest member alone
+    return [record | swarm for record in records]
 
 
 def _record(key: bytes, state: str, status: Status) -> dict[str, Any]:
@@ -23,6 +25,7 @@ def _record(key: bytes, state: str, status: Status) -> dict[str, Any]:
         "phase": Phase(status.phase).name.lower(),
         "step": status.step,
         "steps_per_s": round(status.samples_per_s, 4),
+        "worth": status.worth,  # what one of its steps adds to the run's progress, from 0 to 1
         "loss": round(status.loss, 5) if status.loss else None,  # 0 means that no loss was logged yet
         "accuracy": status.accuracy if status.accuracy >= 0 else None,
         "bytes_sent": status.bytes_sent,

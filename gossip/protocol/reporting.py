@@ -78,6 +78,8 @@ class Reports:
             "accuracy": status.accuracy,
             "progress": round(self.progress.fraction, 5),
             "swarm_samples": self.progress.samples,
+            "worth": status.worth,  # what one of this node's samples adds to "swarm_samples"
+            "speed_up": round(self.progress.speed.speed_up, 2) or None,  # over the fastest member alone
             "run_s": round(self.progress.run_s, 2),
             "wants_end": status.wants_end,
             **peers,

@@ -61,6 +61,7 @@ def node_result(
         "has_model": has_trained_model,
         "samples": samples,
         "swarm_samples": node.progress.samples,
+        "speed_up": node.progress.speed_up.mean,  # over the fastest member alone, while this node trained
         "accuracy": accuracy if has_trained_model else None,
         "looked_at": looked_at if has_trained_model else 0,
         "bytes_sent": ledger.total_bytes("sent"),

@@ -5,6 +5,7 @@ Survivors are the nodes that were still running at the end.
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections import Counter
@@ -74,6 +75,7 @@ def aggregate_results(
         "accuracy_of_mean_model": None,
         "seconds": round(max(history.ended_at or 0.0 for history in survivors) - started_at, 2),
         "samples": sum(node["samples"] for node in nodes),
+        "speed_up": _speed_up(survivors),
         "survivors": [history.name for history in survivors],
         # Nodes that were killed on purpose do not count as failed.
         "failed": [history.name for history in histories if history.end == "failed"],
@@ -153,6 +155,12 @@ def _counts(experiment: Experiment, x: np.ndarray, model: FlatModel, dataset: Da
 def _mean(models: Sequence[np.ndarray]) -> np.ndarray:
     """Return the mean of float32[dim] vectors, summed in float64."""
     return np.asarray(np.mean(list(models), axis=0, dtype=np.float64), np.float32)
+
+
+def _speed_up(survivors: Sequence[NodeHistory]) -> float | None:
+    """Return the speed-up over one machine, as seen by the survivor that has trained for longest."""
+    first = min(survivors, key=lambda history: math.inf if history.joined_at is None else history.joined_at)
+    return (first.result or {}).get("speed_up")
 
 
 def _node_result(history: NodeHistory, started_at: float) -> dict[str, Any]:

@@ -31,6 +31,7 @@ from gossip.history import (
     probability_lines,
 )
 from gossip.protocol.interface.routes import describe_addresses
+from gossip.protocol.run_state.speed_up import ENOUGH_MEMBERS, speed_up_text
 from gossip.ui.streams import printable
 
 JOIN_LINE = "gossip node --join "
@@ -50,7 +51,7 @@ COLOURS = {
 }
 
 # Every node reports these warnings, so only the first report of each is printed.
-SWARM_WIDE_FINDINGS = ("too few steps", "link too slow")
+SWARM_WIDE_FINDINGS = ("too few steps", "link too slow", ENOUGH_MEMBERS)
 
 
 class SwarmView:
@@ -386,7 +387,8 @@ def _final_model_lines(event: Event) -> str:
         return f"\n  {event['model_note']}" if event.get("model_note") else ""
     has_own_samples = event.get("accuracy_of") == "common_model" and "own_accuracy" in event
     own = f"; on this member's own held-out samples it has {event['own_accuracy']:.2%}" if has_own_samples else ""
-    return f"\n  the common model is {digest}{own}"
+    speed = f"\n  the swarm was {speed_up_text(event['speed_up'])}" if event.get("speed_up") else ""
+    return f"\n  the common model is {digest}{own}{speed}"
 
 
 def command_note(event: Event) -> str:

@@ -15,6 +15,7 @@ from rich.text import Text
 from gossip.history import COMPLETED, EARLY_EXIT_OUTCOMES, OUTCOMES, abbreviate_names, accuracy_note, result_accuracy
 from gossip.live.status import UNHEARD, Report
 from gossip.protocol.interface.routes import parse_meeting_point
+from gossip.protocol.run_state.speed_up import speed_up_text
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, format_count, format_percent, format_rate, printable, table_that_fits
 
@@ -90,6 +91,8 @@ def headlines(report: Report) -> list[str]:
 
 
 def _swarm_notes(swarm: Report) -> Iterator[str]:
+    if swarm["training"] > 1 and swarm.get("speed_up"):
+        yield speed_up_text(swarm["speed_up"])
     if owner_settings := swarm["owner_wants"]:
         yield "set by the owner: " + ", ".join(f"{name} {value}" for name, value in owner_settings.items())
     if banned := swarm.get("banned"):

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from gossip.history import NodeHistory, cut_off_note, probability_lines
+from gossip.protocol.run_state.speed_up import speed_up_text
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines
 from gossip.runs.result import UNKNOWN_KIND
@@ -77,6 +78,8 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
         )
     if digest := result.get("model_digest"):
         console.say(f"model    every survivor holds the same one, {digest}")
+    if len(nodes) > 1 and (speed_up := result.get("speed_up")):
+        console.say(f"speed    {speed_up_text(speed_up)}")
     if "epsilon" in result:
         unit = result.get("privacy_group", "sample")
         console.say(f"privacy  epsilon {result['epsilon']:g}, delta {result['delta']:g}, for each {unit}")

@@ -14,6 +14,10 @@ WORTH_LOW = 2 / 3  # below this, a third fewer members could do the same work if
 LOW_SHARE = 0.2  # of the run, for which the worth must stay low; it often is for a short while
 
 
+def speed_up_text(speed_up: float) -> str:
+    return f"{speed_up:.1f} times as fast as the fastest member alone"
+
+
 class SpeedUp:
     """Averages the speed-up over the time in which this member has trained, also before a restart."""
 
@@ -26,8 +30,8 @@ class SpeedUp:
 
     @property
     def mean(self) -> float | None:
-        """The speed-up so far; None before the first step."""
-        return self._one_machine_s / self._swarm_s if self._swarm_s else None
+        """The speed-up so far, rounded; None before the first step."""
+        return round(self._one_machine_s / self._swarm_s, 2) if self._swarm_s else None
 
     def on_trained(self, seconds: float) -> None:
         if speed_up := self._speed.speed_up:
@@ -44,7 +48,7 @@ class SpeedUp:
         if fraction < self._low_from + LOW_SHARE:
             return []
         self._has_told = True
-        saw = f"{speed.training} members are {speed.speed_up:.1f} times as fast as the fastest of them alone"
+        saw = f"{speed.training} members are {speed_up_text(speed.speed_up)}"
         means = f"a step counts as {speed.mean_worth:.0%} of one machine's, so further members would add little"
         return [Emit.finding(ENOUGH_MEMBERS, saw, means, "faster members or links rather than more members")]
 
