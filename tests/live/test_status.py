@@ -65,7 +65,7 @@ def test_swarm_samples_is_median_of_members(experiment: Experiment) -> None:
 
 
 def test_remaining_time_uses_earlier_of_sample_and_time_limit(experiment: Experiment) -> None:
-    slow = [member_record(swarm_samples=100, samples_per_s=1.0, run_s=60.0)]
+    slow = [member_record(swarm_samples=100, samples_per_s=1.0, run_s=60.0, phase=Phase.TRAINING)]
     assert (_swarm_summary(slow, experiment, {})["progress"], _swarm_summary(slow, experiment, {})["ends_in_s"]) == (
         0.6,
         40.0,
@@ -75,8 +75,18 @@ def test_remaining_time_uses_earlier_of_sample_and_time_limit(experiment: Experi
     assert _swarm_summary(paused, experiment, {})["ends_in_s"] is None
 
 
-def test_swarm_samples_falls_back_to_sum(experiment: Experiment) -> None:
-    assert _swarm_summary([member_record(samples=30), member_record(B, samples=40)], experiment, {})["samples"] == 70
+def test_remaining_time_and_speed_up_follow_the_work(experiment: Experiment) -> None:
+    members = [
+        member_record(swarm_samples=500, samples_per_s=per_s, worth=0.5, phase=Phase.TRAINING) for per_s in (20, 30, 50)
+    ]
+    report = _swarm_summary(members, experiment, {})
+    assert (report["ends_in_s"], report["speed_up"]) == (10.0, 1.0)
+    assert "1.0 times as fast as the fastest member alone" in headlines({"when": "now", "swarm": report, "nodes": []})
+
+
+def test_members_without_a_model_have_no_progress(experiment: Experiment) -> None:
+    """Their own counts may be those of a model that is lost."""
+    assert _swarm_summary([member_record(samples=30), member_record(B, samples=40)], experiment, {})["samples"] == 0
     assert _swarm_summary([], experiment, {})["members"] == 0
 
 

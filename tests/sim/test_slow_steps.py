@@ -207,7 +207,7 @@ def test_newcomer_during_first_step_learns_elapsed_time() -> None:
         lambda machine: UserLoopWorkers(swarm.world, machine, every_steps=8, batch=1),
     )
     assert swarm.run(130, lambda: swarm.nodes["n1"].node.lifecycle.last_report.steps == 1)
-    swarm.run(0.2)  # one round trip
+    swarm.run(2)  # until the next offer of progress
     assert swarm.nodes["n1"].node.progress.samples == sum(
         node.node.lifecycle.last_report.steps for node in swarm.alive()
     )

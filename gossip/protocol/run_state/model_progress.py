@@ -41,8 +41,9 @@ class _Offer:
     number: int
     at: float
     value: float  # what we have claimed
-    added: float  # the part of it that was new
-    peer_share: float  # the part of that which was added on behalf of this peer
+    work: float  # our work that it includes for the first time
+    members: int  # how many times it includes that work
+    counts_peer: bool  # whether the receiver is one of these members
     lowest: float  # the lowest credible claim at that time
 
 
@@ -62,6 +63,7 @@ class ModelProgress:
         self._work_since_transfer = 0.0
         self._moved = 0.0  # how far transfers have moved `_value` since our last offer
         self._counted_until = 0.0  # the peers' claimed speed up to this time is used up
+        self._transferred_at = self._in_touch_since = -math.inf
         self._offers: dict[bytes, _Offer] = {}  # the unanswered offer to each linked peer, even if it is overdue
         self._open: _Offer | None = None  # the one that holds back the next
         self._offer_count = 0
@@ -97,19 +99,19 @@ class ModelProgress:
     def on_link_down(self, peer: bytes) -> None:
         self._apart.discard(peer)
         if self._offers.pop(peer, None) is self._open:
-            self._open = None
+            self._take_back_open_offer()
 
     # -- Transfers -------------------------------------------------------------------------------------
 
     def offer_if_due(self, linked: Iterable[bytes], now: float) -> list[Effect]:
         """Adds our new work to the number, and offers that to a random neighbour."""
         if self._open is not None and now > self._open.at + self._timeout_s:
-            self._open = None
+            self._take_back_open_offer()
             self._timeout_s = min(TIMEOUT_MAX_S, 2 * self._timeout_s)
         if not self._has_model:
             return []
         if not self._speed.peers:  # alone or cut off
-            self._value, self._unshared = self.confirmed, 0.0
+            self.load(self.confirmed)
             return []
         peers = [] if self._open or not self._is_due(now) else list(filter(self._holds_model, linked))
         return [self._offer(self._rng.choice(peers), now)] if peers else []
@@ -136,14 +138,16 @@ class ModelProgress:
         if offer is None or offer.number != answer.number:
             return []
         del self._offers[peer]
-        self._open = None if self._open is offer else self._open
         self._timeout_s = min(TIMEOUT_MAX_S, max(TIMEOUT_MIN_S, 3 * (now - offer.at)))
         is_credible = offer.lowest <= answer.value <= self._credible_range(now)[1]
-        if is_credible and answer.is_accepted:
+        is_accepted = is_credible and answer.is_accepted
+        if offer is self._open:
+            self._open = None
+            self._value -= offer.work if offer.counts_peer and not is_accepted else 0.0
+        if is_accepted:
             least, most = sorted((0.0, (offer.value - answer.value) / 2))
             self._transfer(peer, -min(most, max(least, answer.moved)), now)
             return []
-        self._value -= offer.peer_share
         if not is_credible:
             return self._ignore(peer, answer.value)
         if not self._catch_up(answer.value, now):
@@ -162,24 +166,34 @@ class ModelProgress:
             if member.state == State.ALIVE and is_alive_with_model(member) and member.key not in self._apart
         }
         members = len(sharing) + 1
-        work = min(self._unshared, self._tolerance / 2 / members)  # more at once would look like a lie
+        work = min(self._unshared, self._tolerance / 4 / members)  # more at once would look like a lie
         self._unshared -= work
         self._value += members * work
         self._moved = 0.0
         self._offered_at = now
         self._offer_count = (self._offer_count + 1) % 2**32
-        peer_share = work if peer in sharing else 0.0
         lowest = self._credible_range(now)[0]
-        offer = _Offer(self._offer_count, now, self._claim, members * work, peer_share, lowest)
+        offer = _Offer(self._offer_count, now, self._claim, work, members, peer in sharing, lowest)
         self._open = self._offers[peer] = offer
         return Send(peer, ProgressOffer(offer.number, offer.value))
+
+    def _take_back_open_offer(self) -> None:
+        """Makes its work unshared again. Otherwise unanswered offers would pile up a lead that looks like progress."""
+        if self._open is not None:
+            self._value -= self._open.members * self._open.work
+            self._unshared += self._open.work
+            self._open = None
 
     def _transfer(self, peer: bytes, moved: float, now: float) -> None:
         self._apart.discard(peer)
         self._value += moved
         self._moved += moved
         self._work_since_transfer = 0.0
-        if self._follow_value(now):  # an allowance that was not needed cannot be saved up
+        if now > self._transferred_at + SLACK_S:
+            self._in_touch_since = now
+        self._transferred_at = now
+        # An allowance that was not needed cannot be saved up. But the first claims after a silence may be from before.
+        if self._follow_value(now) and now > self._in_touch_since + SLACK_S:
             self._counted_until = max(self._counted_until, now - self._slack_s)
 
     def _catch_up(self, claim: float, now: float) -> bool:
@@ -192,7 +206,7 @@ class ModelProgress:
 
     def _follow_value(self, now: float) -> bool:
         """Raises `confirmed` to the averaged number, as far as the peers' speed allows. Returns whether it is there."""
-        target = self._value + self._unshared - (self._open.added if self._open else 0.0)
+        target = self._value + self._unshared - (self._open.members * self._open.work if self._open else 0.0)
         lag = (self.total if 0 < self.total - target < ROUNDING else target) - self.confirmed
         gain = min(lag, self._allowance(now))
         if gain > 0:
