@@ -84,7 +84,11 @@ def checkpointed_member(folder: Path) -> SavedMember | None:
 
 def load_weights(member: SavedMember, trainer: LoopTrainer) -> None:
     """Load the weights of a `checkpointed_member`, before its node starts. Raises SpecError if they are damaged."""
-    path = _weights_path(Path(member.folder), member.steps)
+    load_weights_file(_weights_path(Path(member.folder), member.steps), trainer)
+
+
+def load_weights_file(path: Path, trainer: LoopTrainer) -> None:
+    """Load the weights that were saved with `trainer.sync.whole`, before the node starts."""
 
     def refuse(*_: object) -> NoReturn:
         raise SpecError(f"{path}: missing or cut short; delete {SAVED_MEMBER} beside it to join without it")

@@ -25,10 +25,13 @@ from gossip.loop.means import wait_for
 from gossip.loop.node import BackgroundNode, LoopOptions, ModelMismatchError
 from gossip.loop.resuming import find_resumable_member
 from gossip.loop.saved_member import SavedMember
+from gossip.loop.starting_weights import StartingWeights
 from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel, without_external_tensors
 from gossip.mixing.config import PolicyConfig
 from gossip.protocol.interface.messages import FragmentRequest, fingerprint_index
+from gossip.protocol.newcomers.resuming import PROGRESS_LAG_MAX
+from gossip.protocol.resume_state import with_model_samples
 from gossip.runs import RunLock
 from gossip.spec import Experiment
 from gossip.spec.experiment import from_canonical
@@ -43,10 +46,15 @@ LAYOUT_WAIT_S = 60.0  # warn if a peer has not adopted the unfrozen parameters a
 class JoinedModel:
     """A user's model with the trainer and node that exchange it. All three are replaced when the layout changes."""
 
+    _may_resume_by_count = False  # whether the loop may call `_resume_at`
+
     def __init__(self, experiment: Experiment) -> None:
         self._experiment = experiment
         self._checkpointed: SavedMember | None = None  # if its weights are still to be loaded from the run folder
         self._has_compared_fingerprints = False
+        self._starting_weights: StartingWeights | None = None
+        self._restores_starting_weights = False
+        self._knows_progress = False  # whether the weights came with their progress, or the loop has begun
 
     def _find_earlier_run(
         self, model: UserModel, options: LoopOptions, previous_member: SavedMember | None
@@ -81,6 +89,7 @@ class JoinedModel:
         return options, lock
 
     def _abort_join(self) -> None:
+        self._drop_starting_weights()
         self._node.stop("it could not join")
         self._trainer.close()
 
@@ -152,6 +161,7 @@ class JoinedModel:
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Join the swarm. If the swarm started with a different set of frozen parameters, adopt its layout."""
         may_run_jobs = partial(self._may_change_model, model.names)
+        self._knows_progress = bool(options.progress or (options.resume_from and options.resume_from.notes))
         if (saved_member := options.resume_from) is not None:
             names = from_canonical(saved_member.experiment.encode()).model.torch
             unfrozen = int(saved_member.unfrozen, 16)
@@ -219,10 +229,49 @@ class JoinedModel:
         if self._checkpointed is not None:
             load_weights(self._checkpointed, self._trainer)
             self._checkpointed = None
+        self._save_or_restore_starting_weights(options.resume_from)
         self._node = BackgroundNode(
             self._trainer, msgspec.structs.replace(self._experiment, model=model_spec), options, lock
         )
         self._layouts_last_matched_at = time.perf_counter()
+
+    def _save_or_restore_starting_weights(self, member: SavedMember | None) -> None:
+        if self._starting_weights is not None:
+            if self._restores_starting_weights:
+                self._restores_starting_weights = False
+                self._starting_weights.restore(self._trainer)
+        elif self._may_resume_by_count and member is not None and not member.notes:
+            self._starting_weights = StartingWeights(Path(member.folder), self._trainer)
+
+    def _resume_at(self, fraction: float) -> None:
+        """Take the loop's word, before its first step, that the weights it had at `join` have come this far.
+
+        If a download has replaced them by a model that is far behind, the node restarts with them as its checkpoint.
+        """
+        samples = fraction * self._node.total_steps
+        lead = fraction - self._node.progress
+        if self._knows_progress or lead <= 0 or self._node.resume_own_model_at(samples):
+            return
+        weights = self._starting_weights
+        if lead <= PROGRESS_LAG_MAX or weights is None or not weights.can_restore(self._trainer):
+            return
+        if (member := self.saved()) is None:
+            return
+        self._node.notify(f"the loop resumes at {fraction:.0%} of the run, ahead of the swarm, so it keeps its weights")
+        self._sync.leave(is_consistent=False)
+        self._node.stop_to_restart()
+        self._trainer.close()
+        self._restores_starting_weights = True
+        member = msgspec.structs.replace(member, notes=with_model_samples(member.notes, samples), policy={})
+        self._start_and_wait(self._model, replace(self._options, resume_from=member, ticket=""))
+        self._sync.sync_now()
+
+    def _drop_starting_weights(self) -> None:
+        """Forget the weights from before `join`, once the loop has begun."""
+        self._knows_progress = True
+        if self._starting_weights is not None:
+            self._starting_weights.delete()
+            self._starting_weights = None
 
     def _stop_for_unfreezing(self, unfrozen: int) -> UserModel:
         """Stop the node, and return the model with the mask `unfrozen`, for the restart."""

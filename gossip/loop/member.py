@@ -521,8 +521,13 @@ class LoopMember(JoinedModel):
         """Return the size by which the swarm weights this member's steps."""
         return DataSize(self._options.samples) if self._options.samples else self._found_data_size
 
+    def _resume_at(self, fraction: float) -> None:
+        super()._resume_at(fraction)
+        self._guards.on_joined(has_trained=self._trainer.steps > 0)  # the weights may be those from before join again
+
     def _after_step(self) -> None:
         self._raise_failure()
+        self._drop_starting_weights()
         self._trainer.data_size = self._data_size()
         # Wait until the progress includes this step, so that `is_over` is current before the next slow step starts.
         # A streamed model's node is busy after a step, so its loop waits only when the end may be near.

@@ -47,7 +47,7 @@ from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, State, Status
 from gossip.protocol.members.member import is_alive_with_model
-from gossip.protocol.newcomers.resuming import Resumed
+from gossip.protocol.newcomers.resuming import Resumed, Source
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
 from gossip.rule import Rule
@@ -196,6 +196,19 @@ class BackgroundNode:
     def set_out_of_steps(self, is_out_of_steps: bool) -> None:
         """Record whether this member has made its last step."""
         self.call(lambda engine: engine.node.lifecycle.set_out_of_steps(is_out_of_steps))
+
+    def resume_own_model_at(self, samples: float) -> bool:
+        """Set the model's progress and return True, unless the model was downloaded."""
+
+        def resume(engine: Engine) -> bool:
+            lifecycle = engine.node.lifecycle
+            if lifecycle.source != Source.OWN:
+                return False
+            engine.act(lambda now: lifecycle.resume_at(samples, now))
+            self._update_attributes(engine.node)
+            return True
+
+        return bool(self.call(resume))
 
     def wait_until_counted(self, timeout_s: float) -> None:
         """Wait until `progress` includes this member's last step, or the run is over, after which nothing counts."""

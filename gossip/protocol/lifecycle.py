@@ -120,6 +120,7 @@ class Lifecycle:
         """Start training immediately if there are no seeds. Otherwise wait for the seeds to answer."""
         if self.settings.resumed:
             self.resuming.begin(self.settings.seeds if self.source == Source.UNDECIDED else (), now)
+            self.resuming.has_lost_model = not self.settings.resumed.has_state
         return self._start_training(now, ramp_steps=0) if self.source == Source.OWN else []
 
     def on_link_up(self, peer: bytes, now: float) -> list[ev.Effect]:
@@ -143,8 +144,8 @@ class Lifecycle:
 
         `estimated_progress` is our progress estimate from before that message: (the model's samples, run time).
         """
-        trains_own_state = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
-        return self._download_state(now) if trains_own_state and self.resuming.is_far_behind(estimated_progress) else []
+        may_download = self.can_exchange and (self.source == Source.OWN or self.resuming.has_lost_model)
+        return self._download_state(now) if may_download and self.resuming.is_far_behind(estimated_progress) else []
 
     def on_donors_compared(self, event: ev.DonorsCompared, now: float) -> list[ev.Effect]:
         # Only a member that has never trained still has its initial weights, with which the download was compared.
@@ -156,6 +157,13 @@ class Lifecycle:
         if not effects or not self.joiner.is_done:
             return effects
         return [*effects, ev.AcceptFragments(), *self._start_training(now, RAMP_STEPS)]
+
+    def resume_at(self, samples: float, now: float) -> list[ev.Effect]:
+        """Record that our own weights have come as far as `samples`, which a user's loop says only after the start."""
+        self.progress.model.load(samples)
+        self.progress.publish(now)
+        self.resuming.has_lost_model = False
+        return [ev.SetProgress(self.progress.fraction), *self.membership.broadcast_updates(self.links.up)]
 
     def _choose_source(self, now: float) -> list[ev.Effect]:
         """Decide whether to keep our checkpoint or download the swarm's state, unless this is decided already."""

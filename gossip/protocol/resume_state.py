@@ -54,3 +54,9 @@ class ResumeState:
                 self.batching.batch = state.get("batch", self.batching.batch)
         self.membership.set_status(step=resumed.steps, samples=resumed.samples)
         return StepsDone(resumed.steps, resumed.samples, loss=0.0, step_s=0.0, longest_gap_s=0.0)
+
+
+def with_model_samples(state: dict[str, Any], samples: float) -> dict[str, Any]:
+    """Return a saved state for other weights, which have come as far as `samples`."""
+    progress = {name: value for name, value in state["progress"].items() if name != "without_own"}
+    return state | {"progress": progress | {"samples": samples}}

@@ -224,14 +224,16 @@ class SimSwarm:
         workers = workers_factory(machine)  # created before the settings, because workers may add to `settings_by_node`
         # A node without a checkpoint has no state to resume from, unless it founded the swarm.
         is_resuming = incarnation > 0 and (bool(disk.protocol_state) or disk.belongs_to_founder)
+        has_state = bool(disk.protocol_state) or not disk.steps  # a loop may find its count, but not its model
+        resumed = Resumed(
+            steps=disk.steps, samples=disk.samples, protocol_state=disk.protocol_state, has_state=has_state
+        )
         settings = self.settings.for_node(
             key=key,
             address=address,
             seeds=seeds,
             incarnation=incarnation,
-            resumed=Resumed(steps=disk.steps, samples=disk.samples, protocol_state=disk.protocol_state)
-            if is_resuming
-            else None,
+            resumed=resumed if is_resuming else None,
             parameters=round(8 * timing.offer_bytes / timing.bits),
             upload_bytes_per_s=timing.upload_bytes_per_s,
             chunks=self.chunks,

@@ -21,6 +21,7 @@ from torch import nn
 
 from gossip.errors import SpecError
 from gossip.loop.counter import next_count
+from gossip.loop.joined_model import JoinedModel
 from gossip.torch.batch_source import Batches, BatchSource
 from gossip.torch.pickling import UnsavedHook
 from gossip.torch.schedules import Rewind, advance_schedule, schedule_position, unwrap_schedule
@@ -33,6 +34,7 @@ class PlainLoop:
 
     _loop: Loop | None = None
     _is_entered = False
+    _may_resume_by_count = True
     _notify: Callable[[str], None]
     _on_plain_loop: Callable[[], None]
 
@@ -49,7 +51,8 @@ class PlainLoop:
         is not the only member, the global generators of Python, NumPy and PyTorch get seeds of its own.
 
         Args:
-            start: The first count, or without `stop` the number of counts. Above 1, it is that of a resumed loop.
+            start: The first count, or without `stop` the number of counts. Above 1, it is that of a resumed loop,
+                and says how far the weights have come that the model had at `join`.
             stop: The count after the last.
             scheduler: A PyTorch scheduler that the loop steps after each step or each epoch, or a list of several. It
                 is advanced to the swarm's progress.
@@ -68,6 +71,10 @@ class PlainLoop:
             raise SpecError(f"swarm.range({start!r:.40}): expected whole numbers, as for range()") from None
         self._on_plain_loop()
         self._loop = Loop(self, counts, _checked_schedulers(scheduler))
+        if isinstance(self, JoinedModel):
+            if counts.start > 1:
+                self._resume_at(self._loop.share_before(counts.start))
+            self._drop_starting_weights()
         return self._loop.run(leaves=not self._is_entered)
 
     def batches(self, loader: Iterable[Any]) -> Any:
@@ -125,6 +132,10 @@ class Loop:
         self._has_final_model = False
         self._final_values: list[torch.Tensor] = []
         self._hooks = ExitStack()
+
+    def share_before(self, count: int) -> float:
+        """Return the fraction of the run that is done when this count begins."""
+        return min(1.0, (count - self._origin) / self._length) * self._planned_steps / self._swarm.total_steps
 
     def run(self, leaves: bool) -> Iterator[int]:
         swarm = self._swarm

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
 from gossip.errors import SpecError  # noqa: E402
+from gossip.observe import read_events  # noqa: E402
 from gossip.torch.plain_loop import _first_count  # noqa: E402
 from tests.torch import plain_loops, small_loop  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
@@ -127,6 +129,36 @@ def test_break_leaves_the_swarm_and_a_resumed_loop_goes_on_at_its_count(tmp_path
         small_loop.step(model, optimizer)
         counts.append(step)
     assert counts == list(range(20, 50)) and swarm.progress == 1
+
+
+def test_count_of_a_resumed_loop_becomes_its_progress(tmp_path: Path) -> None:
+    model = small_loop.network()
+    with small_loop.join(model, tmp_path, optimizer=torch.optim.AdamW(model.parameters()), steps=50) as swarm:
+        assert next(swarm.range(40, 50)) == 40 and swarm.progress == 0.8
+
+
+def test_untrained_model_does_not_replace_the_weights_of_a_loop_that_is_ahead(tmp_path: Path) -> None:
+    """Both members have crashed, and only the second has a checkpoint, of its weights and its count."""
+
+    def start(name: str, weight: float, **options: Any) -> tuple[Any, Any]:
+        torch.nn.init.constant_(next((model := small_loop.network()).parameters()), weight)
+        optimizer = torch.optim.AdamW(model.parameters())
+        return model, small_loop.join(model, tmp_path / name, optimizer=optimizer, steps=50, **options)
+
+    _, first = start("first", 0.1)
+    ticket = first.ticket
+    with first, start("second", 0.1, ticket=ticket)[1]:
+        pass
+    _, first = start("first", 0.1)
+    model, second = start("second", 0.5, ticket=ticket)
+    with first, second:
+        assert next(second.range(40, 50)) == 40
+        assert second.progress == 0.8 and (next(model.parameters()) == 0.5).all()
+        assert not list(second.folder.glob("restarted.weights"))
+        deadline = time.monotonic() + 20
+        while first.progress < 0.8 and time.monotonic() < deadline:
+            first._sync.do_jobs(0.05)
+        assert first.progress == 0.8 and list(read_events(first.folder / "events.jsonl", names=("far_behind",)))
 
 
 @pytest.mark.parametrize(

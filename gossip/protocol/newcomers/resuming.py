@@ -6,7 +6,8 @@ checkpoint. If the swarm is only slightly ahead, or no member answers, the node 
 far ahead, the node downloads the state, but keeps its identity and counters.
 
 Peers may become reachable only later. A node that has kept its checkpoint therefore goes on comparing until it has
-trained for the fraction PROGRESS_LAG_MAX of the run.
+trained for the fraction PROGRESS_LAG_MAX of the run. A node that has lost its model may have had to begin again, so it
+compares until it has once found the swarm far ahead.
 
 Nodes that restart together cannot all end up waiting to download from each other. A node downloads only if its peers'
 estimate is ahead of its own estimate from before their message, so the node with the newest checkpoint always trains.
@@ -62,6 +63,7 @@ class Resuming:
         self._deadline = math.inf
         self._unlinked_since = math.inf
         self.may_still_download = False  # whether the node may still decide to download the swarm's state
+        self.has_lost_model = False
 
     def next_deadline(self) -> float:
         return self._deadline
@@ -98,9 +100,12 @@ class Resuming:
         self.may_still_download = self.may_still_download and (
             self._waits_for_report or not self._is_far_ahead(estimated_progress, self._checkpoint_estimate)
         )
-        swarm_estimate = self._progress.median_peer_estimate() if self.may_still_download else None
+        compares = self.may_still_download or self.has_lost_model
+        swarm_estimate = self._progress.median_peer_estimate() if compares else None
         self._waits_for_report &= swarm_estimate is None
-        return swarm_estimate is not None and self._is_far_ahead(swarm_estimate, estimated_progress)
+        is_behind = swarm_estimate is not None and self._is_far_ahead(swarm_estimate, estimated_progress)
+        self.has_lost_model &= not is_behind
+        return is_behind
 
     def is_unlinked_too_long(self, has_links: bool, now: float) -> bool:
         """Return whether a node that waits for the swarm's state has had no link for NO_LINK_TIMEOUT_S."""
