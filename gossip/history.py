@@ -529,6 +529,11 @@ def finding_line(event: Event) -> str:
     return f"{event['saw']}: {event['means']}. Try: {event['try']}"
 
 
+def speed_up_text(speed_up: float) -> str:
+    """Format the "speed_up" of a status or a result."""
+    return f"{speed_up:.1f} times as fast as the fastest member alone"
+
+
 def accepted_again_line(event: Event) -> str:
     """Format an `accepted_again` event, which says that a member's updates are accepted after being rejected."""
     if "peer" in event:

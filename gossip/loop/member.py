@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from gossip.engine import Engine
 from gossip.errors import GossipError, SpecError
-from gossip.history import KEEP_REQUEST
+from gossip.history import KEEP_REQUEST, speed_up_text
 from gossip.loop import environment
 from gossip.loop.arguments import check_scaling, chosen_scaling, loop_experiment
 from gossip.loop.downloads import Progress
@@ -36,7 +36,6 @@ from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.interface.events import UNKNOWN_SIZE, DataSize
 from gossip.protocol.interface.messages import OWNERS_MAX
 from gossip.protocol.run_state.metrics import Reading
-from gossip.protocol.run_state.speed_up import speed_up_text
 
 MEAN_WITHIN_S = 30.0  # default timeout for downloading peers' models in `mean`
 STEP_COUNT_WAIT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it

@@ -104,6 +104,7 @@ class Node:
             settings.plateau,
             settings.early_stop_after_s,
             counts_steps=settings.has_own_optimizer,
+            batch=settings.batch,
         )
         self.chunks = ChunkTransfer(settings.chunks, self.membership, rng)
         self.shared = SharedSamples(settings.shared, settings.incarnation, settings.is_private)

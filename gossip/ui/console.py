@@ -29,9 +29,9 @@ from gossip.history import (
     finding_line,
     has_model,
     probability_lines,
+    speed_up_text,
 )
 from gossip.protocol.interface.routes import describe_addresses
-from gossip.protocol.run_state.speed_up import ENOUGH_MEMBERS, speed_up_text
 from gossip.ui.streams import printable
 
 JOIN_LINE = "gossip node --join "
@@ -51,7 +51,7 @@ COLOURS = {
 }
 
 # Every node reports these warnings, so only the first report of each is printed.
-SWARM_WIDE_FINDINGS = ("too few steps", "link too slow", ENOUGH_MEMBERS)
+SWARM_WIDE_FINDINGS = ("too few steps", "link too slow", "enough members")
 
 
 class SwarmView:

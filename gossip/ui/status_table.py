@@ -12,10 +12,17 @@ from collections.abc import Iterator
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.text import Text
 
-from gossip.history import COMPLETED, EARLY_EXIT_OUTCOMES, OUTCOMES, abbreviate_names, accuracy_note, result_accuracy
+from gossip.history import (
+    COMPLETED,
+    EARLY_EXIT_OUTCOMES,
+    OUTCOMES,
+    abbreviate_names,
+    accuracy_note,
+    result_accuracy,
+    speed_up_text,
+)
 from gossip.live.status import UNHEARD, Report
 from gossip.protocol.interface.routes import parse_meeting_point
-from gossip.protocol.run_state.speed_up import speed_up_text
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, format_count, format_percent, format_rate, printable, table_that_fits
 

@@ -7,8 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from gossip.history import NodeHistory, cut_off_note, probability_lines
-from gossip.protocol.run_state.speed_up import speed_up_text
+from gossip.history import NodeHistory, cut_off_note, probability_lines, speed_up_text
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines
 from gossip.runs.result import UNKNOWN_KIND

@@ -149,7 +149,7 @@ def test_chunks_are_reassigned_after_a_crash() -> None:
 
 
 def test_peer_serving_damaged_chunks_is_reported_and_avoided() -> None:
-    scenario = ChunkSwarm(are_divided=False, has_urls=False)
+    scenario = ChunkSwarm(are_divided=False, has_urls=False, seed=1)  # with some seeds, the liar is never asked
     scenario.add("n0", held=range(CHUNK_COUNT))
     liar = scenario.add("n1", held=range(CHUNK_COUNT), serves_damaged=True)
     victim = scenario.add("n2")

@@ -188,6 +188,7 @@ def test_forged_foreign_and_replayed_commands_are_rejected() -> None:
 def test_lowering_sample_limit_below_current_progress_ends_the_run() -> None:
     """The run ends normally, as if it had reached its sample budget."""
     swarm = start_swarm(3)
+    assert swarm.run(10, lambda: all(node.node.progress.samples > 1000 for node in swarm.alive()))
     send_command(swarm, 1, "set samples", "1000")
     assert swarm.run(30, lambda: not swarm.alive())
     assert {node.engine.finished for node in swarm.nodes.values()} == {

@@ -72,7 +72,7 @@ def test_short_absence_resumes_from_checkpoint_without_download() -> None:
     assert swarm.run(2.5, lambda: restarted_node.node.phase == Phase.TRAINING)
     assert not restarted_node.events_named("state_received")
     assert swarm.run(1, lambda: restarted_node.node.membership.status.step > steps > 0)
-    assert restarted_node.node.progress.samples >= before
+    assert swarm.run(2, lambda: restarted_node.node.progress.samples >= before)
     assert swarm.run(10, swarm.views_agree)
 
 

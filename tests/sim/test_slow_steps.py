@@ -116,6 +116,18 @@ def test_total_steps_match_budget(count: int, spread: float, step_s: float) -> N
     StepCountRun(step_durations(count, step_s, spread)).end()
 
 
+@pytest.mark.parametrize(("steps_s", "steps"), [((0.2, 2.0), 24), ((1.5, 0.5, 1.5), 12), ((0.05, 1.0), 100)])
+def test_short_run_counts_the_work_that_is_done_during_a_first_step(steps_s: tuple[float, ...], steps: int) -> None:
+    """Until that step ends, a member has no speed of its own with which to compare its peers' claims."""
+    swarm = SimSwarm(1, SwarmSettings(samples_total=steps, batch=1), NetworkModel(delay_s=0.001))
+    for number, step_s in enumerate(steps_s):
+        seeds = ("n0",) if number else ()
+        swarm.add(f"n{number}", seeds, Timing(step_s=step_s), lambda m: UserLoopWorkers(swarm.world, m, 8, 1))
+    assert swarm.run(15, lambda: not swarm.alive())
+    made = sum(node.node.lifecycle.last_report.steps for node in swarm.nodes.values())
+    assert steps <= made <= steps + len(steps_s) + 0.5 / min(steps_s)
+
+
 def pause(run: StepCountRun) -> None:
     """Pause all members for the duration of three steps, with commands that the run's owner has signed."""
     swarm = run.swarm

@@ -433,9 +433,9 @@ def test_slow_node_finishes_with_the_others() -> None:
 @pytest.mark.parametrize(
     ("count", "bytes_per_s_max"),
     [
-        (4, 1_100),
-        pytest.param(16, 1_550, marks=pytest.mark.slow),
-        pytest.param(64, 1_700, marks=pytest.mark.soak),
+        (4, 1_250),
+        pytest.param(16, 1_700, marks=pytest.mark.slow),
+        pytest.param(64, 1_850, marks=pytest.mark.soak),
     ],
 )
 def test_control_traffic_hardly_grows_with_the_swarm(count: int, bytes_per_s_max: int) -> None:

@@ -64,6 +64,7 @@ class ModelProgress:
         self._moved = 0.0  # how far transfers have moved `_value` since our last offer
         self._counted_until = 0.0  # the peers' claimed speed up to this time is used up
         self._transferred_at = self._in_touch_since = -math.inf
+        self._ended_at = math.inf
         self._offers: dict[bytes, _Offer] = {}  # the unanswered offer to each linked peer, even if it is overdue
         self._open: _Offer | None = None  # the one that holds back the next
         self._offer_count = 0
@@ -113,6 +114,7 @@ class ModelProgress:
         if not self._speed.peers:  # alone or cut off
             self.load(self.confirmed)
             return []
+        self._hold_at_the_end(now)
         peers = [] if self._open or not self._is_due(now) else list(filter(self._holds_model, linked))
         return [self._offer(self._rng.choice(peers), now)] if peers else []
 
@@ -125,7 +127,8 @@ class ModelProgress:
         lowest, highest = self._credible_range(now)
         if not lowest <= offer.value <= highest:
             return [*self._ignore(peer, offer.value), declined]
-        if self._catch_up(offer.value, now):
+        # A peer that has not believed our claim would not believe our answer either, and our move would be lost.
+        if self._catch_up(offer.value, now) or (peer in self._apart and offer.value < value):
             return [declined]
         # If both sides of two crossing offers moved halfway, they would only swap their numbers.
         moved = (offer.value - value) / (3 if self._open else 2)
@@ -153,6 +156,12 @@ class ModelProgress:
         if not self._catch_up(answer.value, now):
             self._apart.add(peer)
         return []
+
+    def _hold_at_the_end(self, now: float) -> None:
+        """Pulls the others to the end too, if they have not got there soon after us, since we train no more."""
+        self._ended_at = min(self._ended_at, now) if self.confirmed >= self.total else math.inf
+        if now >= self._ended_at + OFFER_EVERY_S:
+            self._value = max(self._value, self.total)
 
     def _is_due(self, now: float) -> bool:
         change = (self._speed.peers + 1) * self._unshared + abs(self._moved)

@@ -45,11 +45,12 @@ class RunProgress:
         plateau: int = 0,
         early_stop_after_s: float = math.inf,
         counts_steps: bool = False,
+        batch: int = 1,
     ) -> None:
         self._membership = membership
         self._limit_description = "steps have been made" if counts_steps else "samples have been trained on"
         self._time_s = time_s
-        self.speed = SwarmSpeed()
+        self.speed = SwarmSpeed(batch)
         self.model = ModelProgress(membership, self.speed, samples_total, rng)
         self.time = RunTime()
         self.speed_up = SpeedUp(self.speed)

@@ -19,12 +19,12 @@ LONG_STEP_S = 0.1  # after a step that takes at least this long, the run's progr
 class Speed:
     """Samples per second, measured between reports of the trainer."""
 
-    def __init__(self) -> None:
+    def __init__(self, batch: int = 1) -> None:
         self.initial_per_s = 0.0  # samples per second, used until there is a measurement
         self.samples = 0  # the trainer's total sample count at its last report
         self._last_report_at = 0.0
         self._report_interval_s = 0.0  # time between the last two reports
-        self.step_samples = 0.0  # samples per step; 0 if unknown
+        self.step_samples = float(batch)  # samples per step
         self.worth = 1.0  # the work per sample in the last report
         self._work = 0.0  # the trainer's total at its last report
         self._was_single_step = False  # whether the last report covered a single step
@@ -65,6 +65,10 @@ class Speed:
         """Whether steps are so slow that the trainer reports each one separately."""
         return self._was_single_step and self._report_interval_s >= LONG_STEP_S
 
+    def first_step_per_s_max(self, now: float) -> float:
+        """Returns the speed of a trainer whose first step ends now, but after at least a second."""
+        return self.step_samples / max(1.0, now - self._last_report_at)
+
     def per_s(self, now: float) -> float:
         """Returns the samples per second over the last WINDOW_S; falls towards 0 while no reports arrive."""
         if not self._reports:
@@ -80,8 +84,8 @@ class Speed:
 class SwarmSpeed:
     """The speeds of all members at the last `count`. Each claim is bounded by a multiple of the median."""
 
-    def __init__(self) -> None:
-        self.own = Speed()
+    def __init__(self, batch: int = 1) -> None:
+        self.own = Speed(batch)
         self.peers = 0  # live members that hold a model, without this one
         self.peer_progress: list[float] = []  # what their statuses claim
         self.training = 0  # members that train, with this one
@@ -89,7 +93,7 @@ class SwarmSpeed:
         self.speed_up = 0.0  # `work_per_s` over the samples per second of the fastest member; 0 if unknown
         self.mean_worth = 1.0
         self.per_own_work = 1.0  # the swarm's work for each unit of ours, but at most the number of members
-        self.peers_limit_per_s = 0.0  # the peers' work, if those that have just stopped were as fast as we are
+        self.peers_limit_per_s = 0.0  # the peers' work, as if those that have stopped went on
         self.max_plausible_per_s = 0.0  # the most samples per second to believe of one member; 0 if unknown
 
     @property
@@ -101,11 +105,13 @@ class SwarmSpeed:
         own_per_s = self.own.per_s(now)
         claims = [(own_per_s, self.own.worth, is_training)]
         for peer in peers:
-            per_s, worth = (peer.samples_per_s, peer.worth) if peer.samples_per_s else (own_per_s, self.own.worth)
-            claims.append((per_s, worth, peer.phase == Phase.TRAINING))
-        # During a first step, zeros keep one false claim from being the median. A member that waits has no such step.
-        known = [per_s for per_s, _, trains in claims if per_s or trains]
-        self.max_plausible_per_s = CLAIM_FACTOR_MAX * lower_median(known)
+            trains = peer.phase == Phase.TRAINING
+            # The last work of a member that has stopped may still be on its way.
+            per_s = peer.samples_per_s if trains else peer.samples / max(1.0, peer.run_s)
+            claims.append((per_s, peer.worth, trains) if per_s else (own_per_s, self.own.worth, trains))
+        # First steps count with the highest speed that they can still have, so that one false claim is not the median.
+        speeds = [per_s or self.own.first_step_per_s_max(now) for per_s, _, trains in claims if per_s or trains]
+        self.max_plausible_per_s = CLAIM_FACTOR_MAX * lower_median(speeds)
         claims = [(min(per_s, self.max_plausible_per_s), worth, trains) for per_s, worth, trains in claims]
         training = [(per_s, worth) for per_s, worth, trains in claims if trains]
         self.peers = len(peers)

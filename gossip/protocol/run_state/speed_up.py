@@ -14,10 +14,6 @@ WORTH_LOW = 2 / 3  # below this, a third fewer members could do the same work if
 LOW_SHARE = 0.2  # of the run, for which the worth must stay low; it often is for a short while
 
 
-def speed_up_text(speed_up: float) -> str:
-    return f"{speed_up:.1f} times as fast as the fastest member alone"
-
-
 class SpeedUp:
     """Averages the speed-up over the time in which this member has trained, also before a restart."""
 
@@ -48,7 +44,7 @@ class SpeedUp:
         if fraction < self._low_from + LOW_SHARE:
             return []
         self._has_told = True
-        saw = f"{speed.training} members are {speed_up_text(speed.speed_up)}"
+        saw = f"{speed.training} members are {speed.speed_up:.1f} times as fast as the fastest of them alone"
         means = f"a step counts as {speed.mean_worth:.0%} of one machine's, so further members would add little"
         return [Emit.finding(ENOUGH_MEMBERS, saw, means, "faster members or links rather than more members")]
 
