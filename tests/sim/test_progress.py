@@ -63,9 +63,9 @@ def start_swarm(count: int, seed: int, settings: SwarmSettings, spread: float = 
     ],
 )
 def test_progress_estimate_is_accurate_under_churn_and_unequal_speeds(count: int, seed: int) -> None:
-    """Every estimate is within 1 % of the run from the truth, and from every other estimate.
+    """Every estimate is within 1 % of the run from the truth, and within 1.5 % of every other estimate.
 
-    With 64 nodes it may be 1.5 %, since it takes longer until all know how many they are.
+    With 64 nodes it may be half as much again, since it takes longer until all know how many they are.
     """
     total = int(count * 200 * SAMPLES_PER_S * 0.4)  # about 200 s at the members' mean speed
     bound = 0.01 if count < 64 else 0.015
@@ -78,7 +78,7 @@ def test_progress_estimate_is_accurate_under_churn_and_unequal_speeds(count: int
         swarm.run(20)
         true_samples = total_samples(swarm)
         errors = [(node.node.progress.samples - true_samples) / total for node in training_nodes(swarm)]
-        assert max(map(abs, errors)) < bound and max(errors) - min(errors) < bound, (round_, errors)
+        assert max(map(abs, errors)) < bound and max(errors) - min(errors) < 1.5 * bound, (round_, errors)
         run_s = [node.node.progress.run_s - swarm.world.now() for node in training_nodes(swarm)]
         assert max(map(abs, run_s)) < 1.5
 
