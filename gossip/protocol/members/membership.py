@@ -361,7 +361,10 @@ class Membership:
         has_newer_incarnation = update.incarnation > member.incarnation
         if not first_hand and update.incarnation > member.incarnation + INCARNATION_JUMP_MAX:
             return [self._incarnation_ignored_event(update)]
+        was_joining = member.status.phase == Phase.JOINING
         self.members.record_status(member, update, now, first_hand)
+        if was_joining and is_alive_with_model(member):  # the progress is too slow until all know how many they are
+            self.members.pending.set_remaining(member, self._retransmit_count())
         if first_hand or has_newer_incarnation:
             member.set_address(update.address)
         # A reported death is only a suspicion.
