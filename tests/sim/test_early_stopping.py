@@ -89,7 +89,7 @@ def test_member_that_counts_enough_plateaus_for_a_moment_does_not_stop_alone() -
     swarm.run(EARLY_STOP_AFTER_S + 10)
     rumour = swarm.nodes["n0"].node.membership.members[swarm.key_of("n2")]
     for _ in range(20):
-        rumour.status = replace(rumour.status, is_on_plateau=True)
+        rumour.status = replace(rumour.status, is_on_plateau=True, sequence=0)  # too old to spread
         swarm.run(0.1)
     swarm.run(5)
     assert [node.node.membership.status.proposes_cooldown for node in swarm.nodes.values()] == [True] + [False] * 3
