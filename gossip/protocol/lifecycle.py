@@ -151,6 +151,7 @@ class Lifecycle:
         # Only a member that has never trained still has its initial weights, with which the download was compared.
         if not self.last_report.steps and (donor := self.joiner.diverged_donor(event)):
             finding = self.ignored.on_download_declined(donor, event.growth)
+            self.resuming.on_download_declined()
             return [finding, *self._keep_own_state(now, "the donor's model has diverged")]
         effects = self.joiner.on_compared(event, now, self.links.up)
         # No effects means that the comparison belongs to an abandoned download.

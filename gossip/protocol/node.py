@@ -454,7 +454,7 @@ class Node:
 
     def _check_link_speed(self, now: float) -> list[ev.Effect]:
         """Warn the user if our connection is too slow for the run."""
-        self.progress.time.queued_s = self.exchanges.longest_wait_s(now)
+        self.progress.time.queued_s = self.progress.model.queued_s = self.exchanges.longest_wait_s(now)
         speed = self.pacing.link_bytes_per_s if self.links.up else math.inf
         progress_per_s = self.progress.fraction_for_seconds(1.0) if speed < math.inf else 0.0
         return self.slow_link.check(

@@ -32,7 +32,7 @@ class UserLoopWorkers(IdleWorkers):
 class StepCountRun:
     """A swarm with a shared budget of steps, like `steps` in `gossip.torch.join`. The batch size is 1."""
 
-    def __init__(self, steps_s: Sequence[float], seed: int = 1, share: float = 1.0) -> None:
+    def __init__(self, steps_s: Sequence[float], seed: int = 1, share: float = 1.0, delay_s: float = 0.02) -> None:
         """Start one member for each step duration in `steps_s`. The step budget `steps` is divided by `share`."""
         median_step_s = sorted(steps_s)[len(steps_s) // 2]
         self.steps_per_s = sum(1 / step_s for step_s in steps_s)
@@ -40,7 +40,7 @@ class StepCountRun:
         settings = SwarmSettings(
             samples_total=self.steps, batch=1, is_interval_auto=True, are_blocks_auto=True, checkpoint_every_s=10.0
         )
-        self.swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.02, jitter_s=0.01))
+        self.swarm = SimSwarm(seed, settings, NetworkModel(delay_s=delay_s, jitter_s=0.01))
         self.swarm.checks_invariants = False
         self.repeated_steps = 0  # steps that a restarted member has lost since its checkpoint; they still count
         for number, step_s in enumerate(steps_s):
@@ -126,6 +126,13 @@ def test_short_run_counts_the_work_that_is_done_during_a_first_step(steps_s: tup
     assert swarm.run(15, lambda: not swarm.alive())
     made = sum(node.node.lifecycle.last_report.steps for node in swarm.nodes.values())
     assert steps <= made <= steps + len(steps_s) + 0.5 / min(steps_s)
+
+
+def test_no_work_is_lost_if_a_round_trip_takes_seconds() -> None:
+    """A full link delays messages like that. The work under way must not pass for a false claim."""
+    run = StepCountRun([0.05] * 4, share=0.25, delay_s=1.5)
+    assert run.swarm.run(200, run.is_over)
+    assert run.finished / run.steps == pytest.approx(1, abs=0.06)
 
 
 def pause(run: StepCountRun) -> None:

@@ -116,5 +116,9 @@ class Resuming:
         """Rule out another download after a failed download, unless the first peer estimate is still awaited."""
         self.may_still_download = self._waits_for_report
 
+    def on_download_declined(self) -> None:
+        """Rule out another download for being behind: the swarm's model is further, but has diverged."""
+        self._waits_for_report = self.may_still_download = self.has_lost_model = False
+
     def _is_far_ahead(self, ahead: tuple[float, float], behind: tuple[float, float]) -> bool:
         return self._progress.fraction_at(ahead) - self._progress.fraction_at(behind) > PROGRESS_LAG_MAX

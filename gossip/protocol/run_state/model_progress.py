@@ -31,6 +31,7 @@ TIMEOUT_MIN_S, TIMEOUT_MAX_S = 1.0, 30.0
 # Honest members differ by the work that is still on its way. That is allowed for as so many seconds of the swarm's
 # work, and so many steps of every member.
 SLACK_S, SLACK_ROUNDS = 3.0, 2
+SLACK_ROUND_TRIPS = 8  # and so many round trips, which on a full link take seconds
 FAR_SHARE = 0.02  # a claim is far from ours if it differs by this fraction of the run beyond the slack
 CATCH_UP_FACTOR = 2.0  # the peers' work counts up to this multiple of their claimed speed, so that a lag can shrink
 ROUNDING = 0.5  # in samples; averaging approaches the end of the run without ever reaching it
@@ -54,6 +55,8 @@ class ModelProgress:
         self.total = total  # the run's length
         self.confirmed = 0.0  # ends the run, and is published and saved
         self.estimate = 0.0  # for schedules: `confirmed`, and what the peers have probably done since the last transfer
+        self.queued_s = 0.0  # how long the exchanges wait for their answers; the node keeps it current
+        self._round_trip_s = 0.0  # of the last offer
         self._membership = membership
         self._speed = speed
         self._rng = rng
@@ -106,7 +109,7 @@ class ModelProgress:
 
     def offer_if_due(self, linked: Iterable[bytes], now: float) -> list[Effect]:
         """Adds our new work to the number, and offers that to a random neighbour."""
-        if self._open is not None and now > self._open.at + self._timeout_s:
+        if self._open is not None and now > self._open.at + max(self._timeout_s, 3 * self._delay_s):
             self._take_back_open_offer()
             self._timeout_s = min(TIMEOUT_MAX_S, 2 * self._timeout_s)
         if not self._has_model:
@@ -141,7 +144,8 @@ class ModelProgress:
         if offer is None or offer.number != answer.number:
             return []
         del self._offers[peer]
-        self._timeout_s = min(TIMEOUT_MAX_S, max(TIMEOUT_MIN_S, 3 * (now - offer.at)))
+        self._round_trip_s = now - offer.at
+        self._timeout_s = min(TIMEOUT_MAX_S, max(TIMEOUT_MIN_S, 3 * self._round_trip_s))
         is_credible = offer.lowest <= answer.value <= self._credible_range(now)[1]
         is_accepted = is_credible and answer.is_accepted
         if offer is self._open:
@@ -216,6 +220,8 @@ class ModelProgress:
     def _follow_value(self, now: float) -> bool:
         """Raises `confirmed` to the averaged number, as far as the peers' speed allows. Returns whether it is there."""
         target = self._value + self._unshared - (self._open.members * self._open.work if self._open else 0.0)
+        # The number lacks the work of about one round trip. The exchanges confirm it, so that no one peer sets it.
+        target += min(self._round_trip_s, self._delay_s) * self._speed.work_per_s
         lag = (self.total if 0 < self.total - target < ROUNDING else target) - self.confirmed
         gain = min(lag, self._allowance(now))
         if gain > 0:
@@ -234,15 +240,23 @@ class ModelProgress:
         return min(max(0.0, self._value), COUNT_MAX)
 
     @property
+    def _delay_s(self) -> float:
+        return min(self.queued_s, TIMEOUT_MAX_S)
+
+    @property
     def _slack_s(self) -> float:
         per_s = self._speed.peers_limit_per_s
-        return SLACK_S + (SLACK_ROUNDS * self._speed.peers * self._speed.step_work / per_s if per_s else 0.0)
+        return (
+            SLACK_S
+            + self._delay_s
+            + (SLACK_ROUNDS * self._speed.peers * self._speed.step_work / per_s if per_s else 0.0)
+        )
 
     @property
     def _tolerance(self) -> float:
         """The largest difference between two numbers that is averaged."""
         rounds = SLACK_ROUNDS * (self._speed.peers + 1) * self._speed.step_work
-        return FAR_SHARE * self.total + rounds + SLACK_S * self._speed.work_per_s
+        return FAR_SHARE * self.total + rounds + (SLACK_S + SLACK_ROUND_TRIPS * self._delay_s) * self._speed.work_per_s
 
     def _allowance(self, now: float) -> float:
         """Returns the most that the peers can have added. It grows while we are asleep, cut off or behind."""

@@ -10,7 +10,8 @@ from gossip.protocol.run_state.speed import SwarmSpeed
 
 ENOUGH_MEMBERS = "enough members"  # the kind of the finding
 MEMBERS_MIN = 3
-WORTH_LOW = 2 / 3  # below this, a third fewer members could do the same work if their steps counted in full
+WORTH_LOW = 0.5  # below this, half the members could do the same work if their steps counted in full
+SETTLED_FROM = 0.3  # of the run; before that, the worth is low in any swarm, because the gain still rises
 LOW_SHARE = 0.2  # of the run, for which the worth must stay low; it often is for a short while
 
 
@@ -37,7 +38,7 @@ class SpeedUp:
     def check(self, fraction: float) -> list[Effect]:
         """Says once that further members would add little. `fraction` is the run's progress."""
         speed = self._speed
-        if self._has_told or speed.training < MEMBERS_MIN or speed.mean_worth >= WORTH_LOW:
+        if self._has_told or fraction < SETTLED_FROM or speed.training < MEMBERS_MIN or speed.mean_worth >= WORTH_LOW:
             self._low_from = None
             return []
         self._low_from = fraction if self._low_from is None else self._low_from
