@@ -124,7 +124,7 @@ class IgnoredMembers:
 
     def _on_votes(self, peers: Collection[Status]) -> list[Effect]:
         own_key = self._membership.key
-        if not self.is_ignored and is_outvoted(own_key, peers):
+        if not self.is_ignored and (is_outvoted(own_key, peers) or _is_ignored_by_only_neighbour(own_key, peers)):
             self.is_ignored = True
             self.keys = ()  # the majority has decided that our model is the outlier
             return [_still_ignored_finding() if self._may_have_stale_votes else _ignored_finding(own_key)]
@@ -139,6 +139,11 @@ class IgnoredMembers:
 def is_outvoted(key: bytes, others: Collection[Status]) -> bool:
     """Return whether a majority of `others`, and at least two of them, ignore the member `key`."""
     return _votes_against(key, others) > max(1, len(others) // 2)
+
+
+def _is_ignored_by_only_neighbour(key: bytes, peers: Collection[Status]) -> bool:
+    """Such a member can never be outvoted. But a neighbour with two further links has compared it with a majority."""
+    return len(peers) == 1 and all(peer.links > 2 and peer.is_ignoring(key) for peer in peers)
 
 
 def _votes_against(key: bytes, others: Collection[Status]) -> int:
