@@ -41,7 +41,7 @@ def loss(weights, images, labels):
 
 rng = np.random.RandomState(args.seed)
 weights = np.random.RandomState(0).normal(0, 0.1, KERNELS + FEATURES * 10)
-with gossip.arrays.join(weights, args.join, steps=args.steps, scaling="members", listen=args.listen) as swarm:
+with gossip.arrays.join(weights, args.join, steps=args.steps, listen=args.listen) as swarm:
     print(f"others join with: --join {swarm.ticket}", flush=True)
     weights = swarm.params
     while not swarm.is_over:

@@ -47,7 +47,7 @@ def main() -> None:
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
-    with gossip.join(model, optimizer, args.join, steps=args.steps, scaling="members", name="digits") as swarm:
+    with gossip.join(model, optimizer, args.join, steps=args.steps, name="digits") as swarm:
         print(f"python examples/digits.py --join {swarm.ticket}", flush=True)
         while not swarm.is_over:
             for images, labels in DataLoader(train, 32, sampler=swarm.sampler(train)):

@@ -30,7 +30,7 @@ model[:6].requires_grad_(False)
 model[-1] = nn.Linear(64, 2)
 optimizer = torch.optim.AdamW(model[6:].parameters(), lr=1e-3)
 
-with gossip.join(model, optimizer, args.join, steps=args.steps, scaling="members", name="odd-or-even") as swarm:
+with gossip.join(model, optimizer, args.join, steps=args.steps, name="odd-or-even") as swarm:
     print(f"python examples/finetune.py {args.model} --join {swarm.ticket}", flush=True)
     while not swarm.is_over:
         for images, labels in DataLoader(train, 32, sampler=swarm.sampler(train)):

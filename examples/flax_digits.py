@@ -39,9 +39,7 @@ def train_step(params, state, images, labels, rate):
 
 
 rng = np.random.default_rng(args.seed)
-with gossip.arrays.join(
-    params, args.join, steps=args.steps, scaling="members", state=state, listen=args.listen
-) as swarm:
+with gossip.arrays.join(params, args.join, steps=args.steps, state=state, listen=args.listen) as swarm:
     print(f"others join with: --join {swarm.ticket}", flush=True)
     params = swarm.params
     while not swarm.is_over:

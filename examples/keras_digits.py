@@ -25,10 +25,10 @@ if args.seed is not None:
 data = load_dataset(find_recipe("glyphs"))  # synthetic digits of 28 x 28 pixels
 features = [layers.Rescaling(1 / 255), layers.Conv2D(16, 5, strides=2, activation="relu"), layers.MaxPool2D()]
 model = keras.Sequential([keras.Input((28, 28, 1)), *features, layers.Flatten(), layers.Dense(10, "softmax")])
-schedule = keras.optimizers.schedules.CosineDecay(1e-2, args.steps)  # counts the steps of all members
+schedule = keras.optimizers.schedules.CosineDecay(1e-2, args.steps)  # follows the swarm's progress
 model.compile(keras.optimizers.Adam(schedule), "sparse_categorical_crossentropy", metrics=["accuracy"])
 
 # All machines have the same data here. With data of your own, leave out has_own_data.
-member = gossip.keras.callback(args.join, steps=args.steps, scaling="members", has_own_data=False, listen=args.listen)
+member = gossip.keras.callback(args.join, steps=args.steps, has_own_data=False, listen=args.listen)
 model.fit(data.train_images, data.train_labels, epochs=1_000, verbose=2, callbacks=[member])  # until the run is over
 print(f"accuracy {model.evaluate(data.test_images, data.test_labels, verbose=0)[1]:.1%}")

@@ -80,7 +80,6 @@ if not args.full:
 gossip_callback = trainer_callback(
     args.join,
     has_own_data=True,
-    scaling="members",
     name="language-model",
     open_port=args.open_port,
     meet=args.meet or (),

@@ -29,9 +29,7 @@ TRAINING_ROWS = 350
 model = SGDRegressor(learning_rate="constant", eta0=0.002).partial_fit(rows[:1], targets[:1])  # creates the weights
 rng = np.random.default_rng(args.seed)
 params = model.coef_, model.intercept_
-with gossip.arrays.join(
-    params, args.join, steps=args.steps, scaling="members", samples=TRAINING_ROWS, listen=args.listen
-) as swarm:
+with gossip.arrays.join(params, args.join, steps=args.steps, samples=TRAINING_ROWS, listen=args.listen) as swarm:
     print(f"others join with: --join {swarm.ticket}", flush=True)
     model.coef_, model.intercept_ = swarm.params
     while not swarm.is_over:

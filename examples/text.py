@@ -59,7 +59,7 @@ def main() -> None:
     data = TextWindows(args.text)
     model = CharTransformer()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    with gossip.join(model, optimizer, args.join, steps=args.steps, scaling="members", name="text") as swarm:
+    with gossip.join(model, optimizer, args.join, steps=args.steps, name="text") as swarm:
         print(f"python examples/text.py YOUR.txt --join {swarm.ticket}", flush=True)
         while not swarm.is_over:
             for tokens, targets in DataLoader(data, 16, sampler=swarm.sampler(data)):

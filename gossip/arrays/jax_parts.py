@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -82,6 +82,27 @@ def _compiled_sampling() -> Any:
         return array[np.unravel_index(np.arange(0, array.size, stride), array.shape)].astype("float32")
 
     return sys.modules["jax"].jit(sample, static_argnums=1)
+
+
+def start_sampling(arrays: Sequence[Any], slices: Sequence[slice]) -> Any:
+    """Start to copy a slice of each flattened array to the CPU, as one float32 array. All are on the same devices."""
+    result = _compiled_slicing()(arrays, tuple((where.start, where.step) for where in slices))
+    result.copy_to_host_async()
+    return result
+
+
+@cache
+def _compiled_slicing() -> Any:
+    jax = sys.modules["jax"]
+
+    def values(array: Any, first: int, stride: int) -> Any:
+        array = jax.numpy.atleast_1d(array)
+        return array[np.unravel_index(np.arange(first, array.size, stride), array.shape)].astype("float32")
+
+    def sample(arrays: Sequence[Any], slices: Sequence[tuple[int, int]]) -> Any:
+        return jax.numpy.concatenate([values(array, *where) for array, where in zip(arrays, slices, strict=True)])
+
+    return jax.jit(sample, static_argnums=1)
 
 
 def _padded(rows: NDArray[Any]) -> NDArray[Any]:

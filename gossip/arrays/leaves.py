@@ -140,12 +140,23 @@ class Leaves(FlatLeaves):
         """Prepare the next step, whose length should be scaled by `factor`. `given` came from `take`."""
         self._before_step = []
         self._apply_edits()
-        self._unapplied += factor - 1
-        if abs(self._unapplied) >= (SCALING_MIN if self.collects_factors else 1e-6):
-            self._factor, self._unapplied = max(0.0, 1 + self._unapplied), 0.0
-            self._before_step = [_copy(self.all[number]) for number in self._numbers[: self.trained]]
+        self._factor = self._collect(factor) if factor else 0.0  # a held step must be this very one
+        if self._factor != 1:
+            self._before_step = list(map(_copy, self.trained_of(self.all)))
         changed = (number for number in self._numbers if self.all[number] is not given[number])
         self._replaced = {n: weakref.ref(given[n]) for n in changed if isinstance(given[n], np.ndarray)}
+
+    def _collect(self, factor: float) -> float:
+        """Return the factor to apply now, which is 1 while the collected ones change little."""
+        self._unapplied += factor - 1
+        if abs(self._unapplied) < (SCALING_MIN if self.collects_factors else 1e-6):
+            return 1.0
+        factor, self._unapplied = max(0.0, 1 + self._unapplied), 0.0
+        return factor
+
+    def trained_of(self, leaves: list[Any]) -> list[Any]:
+        """Return the trained ones of leaves that are numbered like `all`."""
+        return [leaves[number] for number in self._numbers[: self.trained]]
 
     def take(self, tree: Any, state: Any = None) -> list[Any]:
         """Adopt the result of a training step, scale that step, and return the leaves as they were given.
@@ -189,8 +200,10 @@ class Leaves(FlatLeaves):
         if not self._before_step:
             return
         numbers = self._numbers[: self.trained]
-        new = [self.all[number] for number in numbers]
-        if all(map(is_jax_array, new + self._before_step)):
+        new = self.trained_of(self.all)
+        if not self._factor:
+            scaled = self._before_step
+        elif all(map(is_jax_array, new + self._before_step)):
             scaled = _jitted_scaling()(self._before_step, new, self._factor)
         else:
             scaled = [_scaled(*pair, self._factor) for pair in zip(self._before_step, new, strict=True)]

@@ -52,6 +52,10 @@ class Moments(Leaves):
         sources = self._sources
         return [self._params.all[sources[n]] if n in sources else zeros for n, zeros in enumerate(self._zeros)]
 
+    def arrays(self) -> list[Any]:
+        """Return the moments that the optimizer has, as its state now holds them."""
+        return [self._params.all[number] for number in self._sources.values()]
+
     def write_part(self, part: Part, new: NDArray[Any]) -> None:
         if part.tensor in self._sources:
             super().write_part(part, new)
@@ -88,6 +92,11 @@ class OptimizerState:
         self._moments = adam or momentum
         self._betas = self.scalar("b1"), self.scalar("b2")
         self._steps = int(self.scalar("count"))
+
+    @property
+    def momentum_coefficient(self) -> float | None:
+        """The coefficient of `firsts` or `momentum`, if the state tells it."""
+        return (self._betas[0] if self.firsts else self.scalar("momentum") if self.momentum else 0.0) or None
 
     @property
     def warning(self) -> str:

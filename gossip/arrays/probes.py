@@ -95,8 +95,10 @@ class LostUpdates:
                 self._watched = index, old, new
                 self._updates_to_watch -= 1
 
-    def on_step(self, leaves: Leaves) -> str:
-        """Return a notice for the user if one is due, or else ""."""
+    def on_step(self, leaves: Leaves, *, is_held: bool = False) -> str:
+        """Return a notice for the user if one is due, or else "". A held step shows nothing, since it was undone."""
+        if is_held:
+            self._watched = None
         if self._watched is None:
             return ""
         (index, old, new), self._watched = self._watched, None

@@ -32,7 +32,7 @@ def simulate(
     seed: int = 1,
     time_s: float = math.inf,
     together: bool = False,
-    scaling: str = "none",
+    scaling: str = "members",
     rule: Rule | None = None,
     samples: Sequence[int] = (),
     folder: str | Path | None = None,
@@ -70,17 +70,20 @@ def _make_loop(member: Any, policy: PolicyConfig, steps: int) -> UserLoop:
         warnings.warn(warning, stacklevel=1)
     hooks: list[Any] = []
 
-    def hook(controls: Callable[[], tuple[float, float]], on_step: Callable[[], None]) -> ExitStack:
-        hooks[:] = controls, on_step
+    def hook(*callbacks: Callable[[], Any]) -> ExitStack:
+        hooks[:] = callbacks
         return ExitStack()
 
     def step(progress: float) -> None:
-        controls, on_step = hooks
+        controls, on_step, pairs = hooks
         training.optimizer.store()  # updates may also arrive between steps
+        params = leaves.updated_tree()
+        training.watch_step(pairs())
         if states:
-            training.take(*train(leaves.updated_tree(), leaves.updated_state(), progress))
+            training.take(*train(params, leaves.updated_state(), progress))
         else:
-            training.take(train(leaves.updated_tree(), progress), None)
+            training.take(train(params, progress), None)
+        training.report_step(pairs())
         on_step()
         training.end_step(controls()[0], round(progress * steps))
 

@@ -57,7 +57,7 @@ def join(
             Weights and running statistics are exchanged, and an optimizer's state in it is treated like `state`. Arrays
             are never changed, but Flax NNX objects get new ones in place.
         ticket: The ticket of the swarm to join, or the member that `load` returns. Without one, a new swarm is started.
-        steps: The length of the run, in steps of all members together. A joiner uses the swarm's value.
+        steps: The steps that one machine would make. A joiner uses the swarm's value.
         state: The optimizer's state, which you then also pass to `step`. Adam's second moments or SGD's momentum in it
             are averaged, which matters if the members' data are non-IID. optax's schedules count the swarm's steps.
         loss: Takes parameters, and returns their loss on a few held-out samples. A joining member uses it to check the
@@ -144,6 +144,8 @@ class Swarm(LoopMember):
         """Count a training step, and return its result with the peers' updates. Waits only while the run is paused.
 
         The step is lengthened or shortened as the swarm's algorithm asks, as if by a factor on the learning rate.
+        With `scaling="members"`, a step is now and then undone, so that two gradients at the same weights can be
+        compared. The next steps make up for it.
 
         Args:
             params: The result of one step on what `params`, or the last call of this method, has returned.
@@ -156,13 +158,15 @@ class Swarm(LoopMember):
             raise SpecError("swarm.step() was called inside `with swarm.mean()`; make no steps in that block")
         training, leaves = self._training, self._leaves
         training.take(params, state)
-        if notice := self._lost_updates.on_step(leaves):
+        training.report_step(self._sync.pairs)
+        if notice := self._lost_updates.on_step(leaves, is_held=self._sync.pairs.is_held):
             self._node.notify(notice)
         before = [leaves.current(index) for index in range(leaves.trained)]
         super().step()
         training.end_step(self._trainer.step_controls()[0], self._swarm_steps)
         self._lost_updates.on_updates(leaves, before)
         params = leaves.updated_tree()
+        training.watch_step(self._sync.pairs)
         return params if state is None else (params, leaves.updated_state())
 
     def _on_comparison(self) -> None:

@@ -87,10 +87,10 @@ def lr_find(
     if suggestion.rate is None:
         raise GossipError(f"{spec}: {suggestion.reason}")
     click.echo(f"learning_rate = {suggestion.rate:.2g}   # {suggestion.reason}")
-    click.echo('scaling = "members"   # that rate is for one node; a swarm scales it up automatically')
+    click.echo('scaling = "recipe"   # the rate and the samples are for one node; a swarm finishes them sooner')
     result = {
         "learning_rate": suggestion.rate,
-        "scaling": "members",
+        "scaling": "recipe",
         "reason": suggestion.reason,
         "steepest": suggestion.steepest,  # the learning rate at which the loss falls fastest
         "diverged_at": curve.diverged_at,

@@ -72,7 +72,7 @@ def run(
         run_dir=str(run_dir.absolute()) if run_dir else "",
         own_data=str(own_data.absolute()) if own_data else "",
     )
-    launch = Launch.read({"GOSSIP_SCALING": "members", **os.environ, **given.variables()})
+    launch = Launch.read({**os.environ, **given.variables()})
     # Mistakes are reported before the program loads its model and data.
     if launch.secret_file:
         _check_secret(launch, stay)

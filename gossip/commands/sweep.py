@@ -173,7 +173,7 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
 
     FOLDER is the folder of the sweep. OUT is a copy of the swept experiment file, comments included, with the settings
     of the best trial, or of --trial. The sweep's --sample is left out: OUT trains on all the data that the file names.
-    Trials are tuned on a single node, so OUT gets scaling = "members", which adapts the settings to the number of
+    Trials are tuned on a single node, so OUT gets scaling = "recipe", which adapts the settings to the number of
     nodes, unless the file already sets scaling.
     """
     from gossip.apps.sweep.folder import read_folder

@@ -48,6 +48,10 @@ class BatchSampler(ABC):
             filled += count
         return batch_indices
 
+    def random_batch(self, batch: int, rng: np.random.Generator) -> NDArray[np.int64]:
+        """Return indices from anywhere in the current order, int64[batch], without advancing in it."""
+        return self._order[rng.integers(len(self._order), size=batch)]
+
     @abstractmethod
     def _next_order(self) -> None:
         """Set `_order` to the next sequence of sample indices, and reset `position` to 0."""

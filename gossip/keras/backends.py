@@ -12,8 +12,10 @@ import keras
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.arrays.gradients import sample_arrays, sampled_slices
 from gossip.arrays.leaves import like
 from gossip.errors import SpecError
+from gossip.loop.gradient_pairs import Sample
 from gossip.mixing.parts import Part
 
 
@@ -41,6 +43,19 @@ class Backend:
         if self.has_remote_parts(variable):
             return keras.ops.reshape(variable.value, [-1])[::stride]
         return self.read(variable).reshape(-1)[::stride]
+
+    def start_sampling(self, variables: list[Any]) -> Sample:
+        """Start to copy the same values of some variables each time. Only TensorFlow waits for its GPU."""
+        parts = [
+            (keras.ops.reshape(one.value, [-1]) if self.has_remote_parts(one) else self.read(one).reshape(-1))[where]
+            for one, where in _with_slices(variables)
+        ]
+        values = np.concatenate([np.asarray(part, np.float32) for part in parts])
+        return lambda: values
+
+    def copy(self, variable: Any) -> Any:
+        """Return a copy of the values on their device, for `write`."""
+        return keras.ops.copy(variable.value)
 
     def peek(self, train_function: Callable[..., Any], on_batch: Callable[[Any], None], *args: Any) -> Any:
         """Call the training function of `fit`, and show `on_batch` the first batch that it gets."""
@@ -79,6 +94,10 @@ class Backend:
         return nullcontext()
 
 
+def _with_slices(variables: list[Any]) -> Iterator[tuple[Any, slice]]:
+    return zip(variables, sampled_slices([math.prod(variable.shape) for variable in variables]), strict=True)
+
+
 def _coordinates(variable: Any, part: Part) -> Any:
     """Return the indices of a part's values, int64[n, axes], computed on the device."""
     positions = keras.ops.reshape(keras.ops.add(part.starts[:, None], np.arange(part.width)), [-1])
@@ -89,6 +108,21 @@ def _coordinates(variable: Any, part: Part) -> Any:
 class TorchBackend(Backend):
     def _strided(self, variable: Any, stride: int) -> Any:
         return variable.value.detach().reshape(-1)[::stride].float().cpu().numpy()
+
+    def start_sampling(self, variables: list[Any]) -> Sample:
+        import torch  # the other backends work without PyTorch
+
+        from gossip.torch.transfers import Transfers, new_buffer
+
+        parts = [one.value.detach().reshape(-1)[where] for one, where in _with_slices(variables)]
+        values = torch.cat([part.to(parts[0].device, torch.float32) for part in parts])
+        buffer, transfers = new_buffer(values.numel(), is_pinned=values.is_cuda), Transfers()
+        transfers.download(values, buffer)
+        has_arrived = transfers.fence()
+        return lambda: buffer if has_arrived(False) else None
+
+    def copy(self, variable: Any) -> Any:
+        return variable.value.detach().clone()
 
     def read(self, variable: Any) -> NDArray[Any]:
         return keras.ops.convert_to_numpy(variable.value) if (view := self.view(variable)) is None else view
@@ -153,6 +187,12 @@ class JaxBackend(Backend):
         array = self._value(variable)
         is_on_cpu = all(device.platform == "cpu" for device in array.devices())  # where NumPy needs no compilation
         return (np.asarray(array) if is_on_cpu else array).reshape(-1)[::stride]
+
+    def start_sampling(self, variables: list[Any]) -> Sample:
+        return sample_arrays(list(map(self._value, variables)))
+
+    def copy(self, variable: Any) -> Any:
+        return self._value(variable).copy()
 
     def peek(self, train_function: Callable[..., Any], on_batch: Callable[[Any], None], *args: Any) -> Any:
         state, batches = args

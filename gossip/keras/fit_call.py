@@ -24,6 +24,7 @@ class FitCall:
         first_epoch: The `initial_epoch`.
         callback_list: Which calls the callbacks; None if the user's code calls ours itself.
         epoch_iterator: Keras's source of batches; None in the user's own loop.
+        batch_size: 0 unless the call or a DataLoader states it.
     """
 
     frame: FrameType
@@ -33,6 +34,7 @@ class FitCall:
     first_epoch: int
     callback_list: Any = None
     epoch_iterator: Any = None
+    batch_size: int = 0
 
     @classmethod
     def find(cls) -> FitCall:
@@ -46,7 +48,8 @@ class FitCall:
         samples, held_out = map(count_samples, (names.get("x"), names.get("val_x")))
         listed = frame.f_locals["self"]
         first_epoch, iterator = names.get("initial_epoch") or 0, names.get("epoch_iterator")
-        return cls(frame.f_back, listed.callbacks, samples, held_out, first_epoch, listed, iterator)
+        batch_size = names.get("batch_size") or getattr(names.get("x"), "batch_size", None) or 0
+        return cls(frame.f_back, listed.callbacks, samples, held_out, first_epoch, listed, iterator, int(batch_size))
 
 
 def count_samples(data: Any) -> int:

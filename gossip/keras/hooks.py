@@ -16,6 +16,7 @@ from gossip.keras.backups import restore_backup
 from gossip.keras.batches import reseed, shuffle_differently, watched_batches
 from gossip.keras.decisions import EpochSchedules, share_decisions
 from gossip.keras.fit_call import FitCall
+from gossip.keras.held_steps import HeldSteps
 from gossip.keras.ranks import Ranks, rank_count
 from gossip.keras.rates import Rates
 from gossip.keras.swarm import Swarm
@@ -37,7 +38,7 @@ def callback(
         evaluates_mean: Validate and save the members' current mean instead of the local model.
         has_own_data: Members weigh as their data. Pass False if all have the same data, so that fast ones count fully.
         **options: Keyword arguments of `gossip.arrays.join`, except `state`; `loss` takes no argument. `steps` counts
-            the batches of all members together. By default it is what this call of `fit` would make alone.
+            the batches that one machine would train on. By default it is what this call of `fit` would make alone.
 
     Returns:
         The callback. Its attribute `swarm` is None until training begins.
@@ -81,8 +82,8 @@ class GossipCallback(keras.callbacks.Callback):
         planned = epochs * (self.params.get("steps") or 0)
         if not (self._ticket or planned or "steps" in self._options):
             raise SpecError(
-                "the number of batches of this fit() is unknown: give the callback the number of steps that all "
-                "members make together, such as callback(steps=100_000)"
+                "the number of batches of this fit() is unknown: give the callback the number of steps that one "
+                "machine would make, such as callback(steps=100_000)"
             )
         if rank_count(model) == 1:
             self._join(call, epochs, planned)
@@ -116,6 +117,7 @@ class GossipCallback(keras.callbacks.Callback):
                 raise
         if call.samples:
             swarm.on_dataset(call.samples, is_shared=not self._has_own_data)
+        swarm.on_batch_size(call.batch_size)
         announce(swarm, "gossip.keras.callback", bool(self._ticket), planned)
         return self._fit
 
@@ -191,6 +193,7 @@ class _Fit(TrainerMembership[Swarm]):
         run_epochs = min(epochs, total / batches) if batches else epochs
         self._epoch_schedules = EpochSchedules(decisions, call.callbacks, first_epoch, run_epochs)
         self.rates = Rates(model, epochs * batches, total, swarm.own_steps)
+        self._held_steps = HeldSteps(swarm.variables, model.steps_per_execution, swarm.notify)
         decisions.hooks.enter_context(self.rates.attached())
         decisions.hooks.enter_context(swarm.backend.attached())
         decisions.hooks.enter_context(watched_batches(model, swarm))
@@ -227,7 +230,7 @@ class _Fit(TrainerMembership[Swarm]):
         self.restore_local_model()  # only now, because ModelCheckpoint saves the mean after validation has ended
         progress = swarm.progress
         self._epoch_schedules.advance(progress)
-        self.rates.set(swarm.rate_factor, progress)
+        self.rates.set(self._held_steps.before_step(swarm.pairs, swarm.rate_factor), progress)
 
     def after_batches(self, last: int, loss: Any) -> bool:
         """Count the steps, and return whether training is over."""
@@ -236,6 +239,7 @@ class _Fit(TrainerMembership[Swarm]):
         last = max(last, self._first_batch + self._model.steps_per_execution - 1)  # Keras before 3.11 passes the first
         last = min(last, self._batches - 1) if self._batches else last
         swarm.log(loss=loss)
+        self._held_steps.after_step(swarm.pairs)
         for _ in range(self._first_batch, last + 1):
             swarm.step()
         self._calls += 1

@@ -23,6 +23,7 @@ from gossip.keras.variables import ModelVariables
 from gossip.loop.arguments import DEFAULT_LISTEN, DEFAULT_SCALING, loop_options
 from gossip.loop.fingerprint import Fingerprint
 from gossip.loop.frozen_part import FrozenPart
+from gossip.loop.gradient_pairs import GradientPairs
 from gossip.loop.guards import Probes
 from gossip.loop.member import MEAN_WITHIN_S, LoopMember
 from gossip.loop.node import LoopOptions, ModelMismatchError
@@ -100,8 +101,15 @@ class Swarm(LoopMember):
 
     @property
     def rate_factor(self) -> float:
-        """The factor on the next step's learning rate."""
+        """The factor on the next step's learning rate. A held step has that of the steps after it."""
+        if self.pairs.is_held:
+            return self._trainer.policy.rate_factor() * self.pairs.lengthening
         return self._trainer.step_controls()[0]
+
+    @property
+    def pairs(self) -> GradientPairs:
+        """Decides which steps are held."""
+        return self._sync.pairs
 
     def step(self) -> None:
         try:

@@ -25,14 +25,12 @@ class _Default(str):
 
 
 DEFAULT_LISTEN: str = _Default("tcp://0.0.0.0:0")
-DEFAULT_SCALING: str = _Default("none")
+DEFAULT_SCALING: str = _Default("members")
 
 
-def chosen_scaling(scaling: str, options: LoopOptions) -> str:
-    """Return the argument if there was one, and otherwise the environment's scaling for a new swarm."""
-    if scaling is not DEFAULT_SCALING:
-        return scaling
-    return "none" if options.ticket else environment.current().scaling or "none"
+def chosen_scaling(scaling: str) -> str:
+    """Return the argument if there was one, or else the environment's scaling, or else the default."""
+    return (environment.current().scaling or scaling) if scaling is DEFAULT_SCALING else scaling
 
 
 def check_scaling(scaling: str) -> None:
@@ -110,11 +108,11 @@ def loop_experiment(model: UserModel, steps: int, name: str, scaling: str = "non
 
     Args:
         model: The model to exchange.
-        steps: The optimizer steps of all members together.
+        steps: The length of the run, in steps of one machine, or without scaling of all members together.
         name: The run's name.
         scaling: How the learning rate scales, "none" or "members".
         **machine: Keys of the experiment's [node] section.
     """
-    train = {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient, "scaling": scaling}
+    train = {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient, "scaling": str(scaling)}
     owner = {"owner": key} if (key := environment.current().owner) else {}
     return from_table({"name": name, "model": {"torch": list(model.names)}, "train": train, "node": machine} | owner)

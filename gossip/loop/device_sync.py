@@ -71,7 +71,9 @@ class DeviceSync(LoopSteps):
     def on_step(self) -> None:
         self.wait_while_paused(math.inf)
         self.count()
-        self.do_jobs()
+        if not self.pairs.is_halfway:
+            self.do_jobs()
+        self.hold_step_if_due()
         if self.period_ended_at == self.steps:  # last, because the thread that this wakes would compete with ours
             self.report_due.set()
 
@@ -89,6 +91,7 @@ class DeviceSync(LoopSteps):
     def sync_now(self) -> None:
         # Look the tensors up again: after this call, the caller may read them to compute the mean of several models.
         self._device.check()
+        self.pairs.discard_pair()
         self.do_jobs()
         self.report_due.set()
 

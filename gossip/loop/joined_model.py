@@ -57,15 +57,18 @@ class JoinedModel:
         self._knows_progress = False  # whether the weights came with their progress, or the loop has begun
 
     def _find_earlier_run(
-        self, model: UserModel, options: LoopOptions, previous_member: SavedMember | None
+        self, model: UserModel, options: LoopOptions, previous_member: SavedMember | None, any_scaling: bool
     ) -> tuple[LoopOptions, RunLock | None]:
-        """Return options that continue an unfinished run or a loaded checkpoint, and the lock of that run's folder."""
+        """Return options that continue an unfinished run or a loaded checkpoint, and the lock of that run's folder.
+
+        With `any_scaling`, the program has not chosen one, so a run continues with the one that it began with.
+        """
         lock = None
         loaded_progress = options.progress
         options = replace(options, progress=None)
         if options.resume_from is None:
             resumable = find_resumable_member(
-                options, self._experiment, lambda names: model.with_layout(names, 0) is not None
+                options, self._experiment, lambda names: model.with_layout(names, 0) is not None, any_scaling
             )
             if resumable is not None:
                 saved_member, lock = resumable

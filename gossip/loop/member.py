@@ -19,7 +19,7 @@ from gossip.engine import Engine
 from gossip.errors import GossipError, SpecError
 from gossip.history import KEEP_REQUEST, speed_up_text
 from gossip.loop import environment
-from gossip.loop.arguments import check_scaling, chosen_scaling, loop_experiment
+from gossip.loop.arguments import DEFAULT_SCALING, check_scaling, chosen_scaling, loop_experiment
 from gossip.loop.downloads import Progress
 from gossip.loop.final_file import FinalFile
 from gossip.loop.folder_checkpoint import save_checkpoint
@@ -66,7 +66,7 @@ class LoopMember(JoinedModel):
         steps: int,
         name: str,
         previous_member: SavedMember | None = None,
-        scaling: str = "none",
+        scaling: str = DEFAULT_SCALING,
         *,
         probes: Probes | None = None,
         user_object: Any = None,
@@ -86,10 +86,11 @@ class LoopMember(JoinedModel):
         Raises:
             GossipError: If an argument is invalid, or the swarm cannot be joined.
         """
-        check_scaling(scaling := chosen_scaling(scaling, options))
+        asks_for_scaling = scaling is not DEFAULT_SCALING and scaling == "members"
+        check_scaling(scaling := chosen_scaling(scaling))
         if not options.ticket and options.resume_from is None and not (isinstance(steps, int) and steps > 0):
             raise SpecError(
-                "steps: expected the number of optimizer steps that all members make together, such as steps=100_000"
+                "steps: expected the number of optimizer steps that one machine would make, such as steps=100_000"
             )
         machine = {"listen": options.listen, "advertise": options.advertise, "upload": options.upload}
         warm_up(lambda: options.on_notice("compiling kernels, once on this machine; this can take a minute"))
@@ -99,7 +100,7 @@ class LoopMember(JoinedModel):
             previous_member = _departed_members.pop(user_object, previous_member)
         self._guards = Guards(probes or Probes())
         options = replace(options, scales=self._guards.scales.encode()) if probes else options
-        options, lock = self._find_earlier_run(model, options, previous_member)
+        options, lock = self._find_earlier_run(model, options, previous_member, scaling is DEFAULT_SCALING)
         # The state for rejoining with this model, or None if the run has ended.
         self.saved_on_exit: SavedMember | None = None
         self._next_loss_at = 0.0
@@ -109,12 +110,13 @@ class LoopMember(JoinedModel):
         self._is_alone = self._had_peers = self._has_unchecked_step = False
         self._final_file: FinalFile | None = None
         self._found_data_size = UNKNOWN_SIZE
+        self._batch = 0
         self.scored_members: frozenset[bytes] = frozenset()  # those whose samples the last pooled metric covered
         self._has_final_model = self._has_left = self._votes_to_end = False
         self._join(model, options, lock)
         try:
             self._check_model_matches_swarm(model.names)
-            if scaling == "members" and not self.scales_rate:
+            if asks_for_scaling and not self.scales_rate:
                 warnings.warn('scaling="members" has no effect: this swarm was started without it', stacklevel=4)
             self._sync.sync_now()
             self._guards.on_joined(has_trained=self._trainer.steps > 0)
@@ -143,7 +145,7 @@ class LoopMember(JoinedModel):
 
     @property
     def total_steps(self) -> int:
-        """The length of the run, in optimizer steps of all members together."""
+        """The length of the run: one machine's optimizer steps, or with `scaling="none"` those of all members."""
         return self._node.total_steps
 
     @property
@@ -154,17 +156,19 @@ class LoopMember(JoinedModel):
 
     @property
     def rate_scale(self) -> float:
-        """The factor by which the learning rate can be raised, compared with training on one machine.
+        """The factor by which the loop should multiply its learning rate itself; 1 wherever gossip does that.
 
-        It is 1 for a single member, and higher if several members average their models often enough. Early in a run
-        it is below 1, to lengthen a warm-up. It leaves out the part that `step_share` applies for non-IID data.
+        So it is the swarm's gain for a loop without an optimizer, and in a swarm with `scaling="none"`. It leaves out
+        the part that `step_share` applies for non-IID data.
         """
+        if self.scales_rate:
+            return 1.0
         policy = self._trainer.policy
         return policy.rule_state.gain / max(1.0, policy.controls.rate)
 
     @property
     def scales_rate(self) -> bool:
-        """Whether the swarm was started with scaling="members", so that its members apply `rate_scale`."""
+        """Whether the swarm raises its members' learning rates, and counts what their steps are worth."""
         return self._sync.scales_rate
 
     @property
@@ -219,6 +223,7 @@ class LoopMember(JoinedModel):
             self._after_step()
             return
         self._trainer.holds_final_model = False
+        self._sync.pairs.end_step()
         if not self._node.has_ended.is_set():
             self._sync.after_last_step()
 
@@ -516,6 +521,10 @@ class LoopMember(JoinedModel):
         if not is_shared or samples >= self._found_data_size.samples:  # a smaller one is probably for validation
             self._found_data_size = DataSize(samples, is_shared)
 
+    def on_batch_size(self, samples: int) -> None:
+        """Record the samples in one optimizer step. With fewer than the first member has, a step counts less."""
+        self._batch = self._trainer.loop_batch = 0 if self.is_private else min(max(0, int(samples)), 2**32 - 1)
+
     def _data_size(self) -> DataSize:
         """Return the size by which the swarm weights this member's steps."""
         return DataSize(self._options.samples) if self._options.samples else self._found_data_size
@@ -526,8 +535,8 @@ class LoopMember(JoinedModel):
 
     def _after_step(self) -> None:
         self._raise_failure()
+        self._trainer.data_size, self._trainer.loop_batch = self._data_size(), self._batch
         self._drop_starting_weights()
-        self._trainer.data_size = self._data_size()
         # Wait until the progress includes this step, so that `is_over` is current before the next slow step starts.
         # A streamed model's node is busy after a step, so its loop waits only when the end may be near.
         is_midway = 0 < self._sync.progress_at(self._sync.steps + END_MARGIN_STEPS) < 1

@@ -115,6 +115,7 @@ class ModelSync(LoopSteps):
                         self._sync_within_budget()
                 finally:
                     self.lock.release()
+        self.hold_step_if_due()
         if self.has_long_steps:
             self.report_due.set()
 
@@ -184,6 +185,8 @@ class ModelSync(LoopSteps):
     def _is_sync_due(self) -> bool:
         if self._must_overwrite:
             return True
+        if self.pairs.is_halfway:
+            return False
         if self.is_alone and self._stepped_at_s < self._synced_at_s + SYNC_WITHOUT_PEERS_EVERY_S:
             return False
         if self._pending_mirrors or self.steps >= self.period_ended_at + self.every:
@@ -218,6 +221,7 @@ class ModelSync(LoopSteps):
             self._current_sync_s = 0.0
 
     def _sync_all(self, with_rule: bool = True) -> None:
+        self.pairs.discard_pair()
         if self._must_overwrite:
             if self._is_downloaded and self.is_small and self._has_batch_norm:
                 self.whole.restore_local_statistics(self.store.x, self.mirror.read())

@@ -469,7 +469,7 @@ class BackgroundNode:
         experiment = None if options.ticket else self._experiment
         live.start_or_join(experiment, join_ticket, self._secret, has_state=has_state, say=options.on_notice)
         self._check_same_model(live.entry.experiment)
-        self._trainer.sync.scales_rate = live.entry.experiment.train.scaling == "members"
+        self._trainer.sync.scales_rate = live.entry.experiment.train.scaling != "none"
         live.open_folder()
         self.folder = live.folder.path
         if self._lock is None:

@@ -32,7 +32,7 @@ ModelMatcher = Callable[[tuple[str, ...]], bool]
 
 
 def find_resumable_member(
-    options: NodeOptions, experiment: Experiment, matches_model: ModelMatcher
+    options: NodeOptions, experiment: Experiment, matches_model: ModelMatcher, any_scaling: bool = False
 ) -> tuple[SavedMember, RunLock] | None:
     """Find an unfinished run of this model, and lock its folder.
 
@@ -41,6 +41,7 @@ def find_resumable_member(
             the run must belong to the ticket's swarm.
         experiment: Without a ticket, the run must have been started with this experiment.
         matches_model: Tests the run's model description.
+        any_scaling: Whether the run's scaling may differ from the experiment's.
 
     Returns:
         The saved member and the lock, or None if a new run should start.
@@ -59,7 +60,7 @@ def find_resumable_member(
         folders = [file.parent for file in newest_first]
     for folder in folders:
         try:
-            if not _is_resumable(folder, experiment, swarm_id, matches_model):
+            if not _is_resumable(folder, experiment, swarm_id, matches_model, any_scaling):
                 continue
             lock = RunLock.take(folder)
         except BlockingIOError:
@@ -90,7 +91,9 @@ def find_resumable_member(
     return None
 
 
-def _is_resumable(folder: Path, experiment: Experiment, swarm_id: str, matches_model: ModelMatcher) -> bool:
+def _is_resumable(
+    folder: Path, experiment: Experiment, swarm_id: str, matches_model: ModelMatcher, any_scaling: bool
+) -> bool:
     """Return whether `folder` holds an unfinished run of this experiment, or of the swarm `swarm_id` if given."""
     swarm = read_swarm_file(folder)
     run = RunFolder(folder)
@@ -108,6 +111,8 @@ def _is_resumable(folder: Path, experiment: Experiment, swarm_id: str, matches_m
         experiment = replace(experiment, model=saved_experiment.model)
     if swarm_id:
         return swarm.swarm_id == swarm_id and saved_experiment.model.torch == experiment.model.torch
+    if any_scaling:
+        experiment = replace(experiment, train=replace(experiment.train, scaling=saved_experiment.train.scaling))
     return saved_experiment.hash == experiment.owned_by(saved_experiment.owner).hash
 
 

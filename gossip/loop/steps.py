@@ -16,7 +16,9 @@ import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
+from functools import cached_property
 
+from gossip.loop.gradient_pairs import GradientPairs
 from gossip.loop.whole_model import WholeModel
 from gossip.mixing.replica import Replica
 from gossip.platforms.signals import ctrl_c_deferred
@@ -55,6 +57,7 @@ class LoopSteps(ABC):
         # The node's threads read these.
         self.report_due = threading.Event()  # wakes the trainer's thread
         self.steps = steps
+        self.work = 0.0  # what this process's steps are worth, in steps of the recipe
         self.period_ended_at = steps  # the step at which the last period ended
         self.step_s = self.longest_gap_s = 0.0  # moving average and maximum of the time between steps
         self.syncs = 0  # completed syncs with a copy of the model
@@ -70,6 +73,15 @@ class LoopSteps(ABC):
     @abstractmethod
     def is_finite(self) -> bool:
         """Whether all values read from the model so far were finite."""
+
+    @cached_property
+    def pairs(self) -> GradientPairs:
+        return GradientPairs(self.replica.policy.rate.signal)
+
+    def hold_step_if_due(self) -> None:
+        """Begin a pair of gradients with the coming step, if one is due."""
+        if self.replica.policy.rate.needs_signal:
+            self.pairs.begin_if_due()
 
     @property
     def every(self) -> int:
@@ -132,7 +144,9 @@ class LoopSteps(ABC):
         now = self.clock()
         gap = now - self._stepped_at_s
         self._stepped_at_s = now
+        self.work += self.replica.policy.rate.worth(self.pairs.efficiency)
         self.steps += 1
+        self.pairs.end_step()
         self.longest_gap_s = max(self.longest_gap_s, gap)
         self.step_s += (gap - self.step_s) * (0.1 if self.step_s else 1.0)
         if self.steps >= self.report_at:

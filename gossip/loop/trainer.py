@@ -84,6 +84,7 @@ class LoopTrainer:
         self.loss = 0.0  # as last logged by the user
         self.accuracy = -1.0  # negative until it is logged
         self.data_size = ev.UNKNOWN_SIZE
+        self.loop_batch = 0  # the samples in one step; 0 if unknown
         # The node sets the next two attributes on every trainer, but a user's loop uses neither.
         self.batch = 1
         self.learning_rate = 0.0
@@ -187,6 +188,10 @@ class LoopTrainer:
     samples = steps  # the run's length is measured in steps, so each step counts as one sample
 
     @property
+    def work(self) -> float:
+        return self.sync.work
+
+    @property
     def longest_gap_s(self) -> float:
         return self.sync.longest_gap_s
 
@@ -199,8 +204,8 @@ class LoopTrainer:
         self.sync.period = steps
 
     def step_controls(self) -> tuple[float, float]:
-        """Return the next step's learning rate factor and batch renormalisation strength. Any thread may call this."""
-        return self.policy.rate_factor(), self.policy.controls.renormalisation
+        """Return the next step's learning rate factor and batch renormalisation strength. A held step has 0."""
+        return self.policy.rate_factor() * self.sync.pairs.factor, self.policy.controls.renormalisation
 
     def begin(self, ramp_steps: int) -> None:
         """Allow the user's loop to step. `ramp_steps` is ignored, because the loop has its own schedule."""
@@ -247,9 +252,8 @@ class LoopTrainer:
         self._reported_at_s = now
         self.sync.report_at = math.inf
         report = steps_done(self, self.loss, step_s, step_s, self.sync.sync_s)  # wall time serves as CPU time too
-        if self.policy.judges_by_distance and self._jumps.has_jumped(self.replica.store.rule_values):
-            return replace(report, has_jumped=True)
-        return report
+        has_jumped = self.policy.judges_by_distance and self._jumps.has_jumped(self.replica.store.rule_values)
+        return replace(report, has_jumped=has_jumped, loop_batch=self.loop_batch)
 
     def set_progress(self, progress: float, per_step: float) -> None:
         """Update the progress estimate, and schedule a report halfway to the run's end.

@@ -12,6 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from gossip.rule import Rule
+from gossip.rule.config import GAIN, GainConfig
 
 Band = tuple[float, float]  # (low, high): a check has no effect up to `low`, and its full effect from `high`
 PEERS_MAX = 256  # maximum number of peers whose records are kept
@@ -122,6 +123,7 @@ class PolicyConfig:
     """The update rule and the defence, for any trainer."""
 
     rule: Rule = field(default_factory=Rule)
+    gain: GainConfig = GAIN
     trust: TrustConfig = field(default_factory=TrustConfig)
 
 

@@ -1,20 +1,21 @@
 """Multiplies the factors on a member's learning rate, for every trainer.
 
-    factor = scale * (the rule's factor) * (the data's factor)
+    factor = scale * (the rule's factor) * (the data's factor) * (the batch's factor)
 
 The *scale* is the gain (rule/gain.py) if the swarm scales its rate, and otherwise 1. The rule's factor is
-`Controls.rate`. The data's factor follows from the weights of protocol/exchanging/data_weight.py.
+`Controls.rate`. The data's factor follows from the weights of protocol/exchanging/data_weight.py. A batch that
+is smaller than the recipe's lowers the rate in proportion, or with Adam by the root of that.
 """
 
 from __future__ import annotations
 
 from gossip.protocol.interface.events import SetRateScale
-from gossip.rule import Controls, Rule, State
-from gossip.rule.gain import ADAM, SGD, Ramp, averaged_members, ceiling, floor, movement_limit
+from gossip.rule import Controls, State
+from gossip.rule.config import GAIN, GainConfig
+from gossip.rule.gain import Gain, Situation, decide, risen
 from gossip.rule.layout import Floats
 from gossip.rule.movement import Movement
-
-GAP_WEIGHT = 0.2  # of a new measurement in the moving average of the gap to peers
+from gossip.rule.signal import Signal
 
 
 def data_factor(weight: float, top_weight: float, spare_gain: float, adam_heterogeneity: float) -> float:
@@ -35,34 +36,44 @@ def data_factor(weight: float, top_weight: float, spare_gain: float, adam_hetero
 
 
 class RateFactor:
-    """Keeps `gain` and `scale` of a member's rule state current.
+    """Keeps `gain` and `scale` of a member's rule state current, and knows what its steps are worth.
 
     Attributes:
         swarm: What the node knows about the other members.
-        ramp: The gain's ramp, which checkpoints keep.
-        tolerance: The optimizer's. A trainer that knows more about it may set this.
+        signal: The trainer adds pairs of gradients to it.
+        decided: The last decision.
+        rise: The bound of that name, which checkpoints keep.
     """
 
-    def __init__(self, rule: Rule, state: State) -> None:
+    def __init__(self, state: State, config: GainConfig = GAIN) -> None:
         self.swarm = SetRateScale()
-        self.ramp = Ramp()
-        self.tolerance = ADAM if state.layout.is_adam else SGD
-        self._longest_period = rule.adam_period
+        self.signal = Signal(config)
+        self.decided = Gain()
+        self.rise = 1.0
+        self._config = config
         self._state = state
-        self._steps = 0
-        self._gap = 0.0  # relative to the weights' size
-        self._movement = Movement()
+        self._movement = Movement(config)
         self._progress: float | None = None  # at the last step
+
+    def worth(self, efficiency: float = 1.0) -> float:
+        """Return the share of one of the recipe's steps for which the next step counts, 0 to 1.
+
+        `efficiency` is what measuring leaves of a step. A program makes no more steps than its recipe has, so those of
+        the fastest member always suffice to reach the end.
+        """
+        swarm = self.swarm
+        worth = max(1.0, swarm.speed, efficiency * self.decided.worth)
+        return min(1.0, worth / swarm.members) * swarm.batch_share if swarm.counts_worth else 1.0
+
+    @property
+    def needs_signal(self) -> bool:
+        """Whether the trainer should measure `signal`. In a swarm without scaling, it does not bound the gain."""
+        return self.swarm.is_applied and self.swarm.members > 1
 
     def on_new_model(self) -> None:
         """Allow for x having changed without steps, and the run having gone on."""
         self._movement.forget_values()
         self._progress = None
-
-    def on_gap(self, gap: float) -> None:
-        """Record the rms difference between a peer's values and ours."""
-        if size := self._movement.size:
-            self._gap += GAP_WEIGHT * (min(1.0, gap / size) - self._gap)
 
     def value(self, controls: Controls) -> float:
         """Return the factor on the next step's learning rate."""
@@ -70,23 +81,34 @@ class RateFactor:
         spare_gain = max(1.0, state.gain / (state.scale * max(1.0, controls.rate)))
         heterogeneity = controls.heterogeneity * state.layout.is_adam
         data = data_factor(self.swarm.weight, self.swarm.top_weight, spare_gain, heterogeneity)
-        return state.scale * controls.rate * data
+        batch = self.swarm.batch_share ** (0.5 if state.layout.is_adam else 1.0)
+        return state.scale * controls.rate * data * batch
 
     def on_steps(self, x: Floats, steps: int, progress: float, controls: Controls) -> None:
-        """Update the gain after `steps` more steps on x, float32[blocks, BLOCK], which were made with `controls`."""
-        state = self._state
-        members = self.swarm.members
-        period = state.measured.current_period + state.round_trip
-        if members == 1:
-            self._movement.forget_values()
-        elif self._movement.count(steps, state.scale * controls.rate):
-            self._movement.measure(state.measured.sample(x), min(period, self._longest_period))
-        self._steps += steps
-        averaged = averaged_members(members, period, self._longest_period, self._gap)
-        highest = ceiling(averaged, self.tolerance)
+        """Decide anew after `steps` more steps on x, float32[blocks, BLOCK], which were made with `controls`."""
+        state, swarm = self._state, self.swarm
         progress_made = 0.0 if self._progress is None else max(0.0, progress - self._progress)
         self._progress = max(progress, self._progress or 0.0)
-        self.ramp.advance(highest, members, self.tolerance, steps, progress_made)
-        limit = movement_limit(self._movement.value, progress, state.run_steps, self.tolerance)
-        state.gain = max(floor(averaged, self._steps, progress), min(highest, self.ramp.value, limit))
-        state.scale = state.gain if self.swarm.is_applied else 1.0
+        self.rise = risen(self.rise, state.gain, steps, progress_made, self._config)
+        period = state.measured.current_period + state.round_trip
+        if swarm.members == 1:
+            self._movement.forget_values()
+        elif self._movement.count(steps, state.scale * controls.rate):
+            self._movement.measure(state.measured.sample(x), min(period, self._config.drift_period))
+        situation = Situation(
+            members=swarm.members,
+            period=period,
+            signal_share=self.signal.share if swarm.is_applied else 0.0,
+            progress=progress,
+            is_adam=state.layout.is_adam,
+            movement=self._movement.value,
+            run_steps=state.run_steps,
+            recipe_steps=swarm.recipe_steps,
+            speed=swarm.speed,
+            heterogeneity=controls.heterogeneity,
+            top_weight=max(1.0, swarm.top_weight) if swarm.counts_worth else 1.0,
+            rise=self.rise,
+        )
+        self.decided = decide(situation, self._config)
+        state.gain = self.decided.gain
+        state.scale = state.gain / self.decided.reserved if swarm.is_applied else 1.0

@@ -53,7 +53,7 @@ class ExchangePolicy:
         self._has_common_samples = False
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # the rule's settings for the next step
-        self.rate = RateFactor(self._rule, self.rule_state)
+        self.rate = RateFactor(self.rule_state, config.gain)
         self.steps = 0
         self._is_paused = False
         self._run_start: tuple[int, float] | None = None  # steps and progress when training started or resumed
@@ -262,7 +262,7 @@ class ExchangePolicy:
     # -- Checkpoints ---------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """Return the policy's state as plain JSON: the record of each peer, the persistence, and the gain's ramp.
+        """Return the policy's state as plain JSON: the record of each peer, the persistence, and the gain's rise.
 
         Vectors are left out, since they belong to the model as it is now, and a few exchanges estimate them again.
         """
@@ -271,7 +271,7 @@ class ExchangePolicy:
             "low_rank_trust": self._low_rank_trust.state(),
             "peak_distance": self.outliers.peak,
             "persistence": self.rule_state.measured.persistence,
-            "ramp": self.rate.ramp.value,
+            "ramp": self.rate.rise,
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -285,5 +285,5 @@ class ExchangePolicy:
             self._low_rank_trust.restore(state["low_rank_trust"])
         self.outliers.peak = float(state.get("peak_distance", 0.0))
         self.rule_state.measured.persistence = float(state.get("persistence", 0.0))
-        self.rate.ramp.value = max(0.0, float(state.get("ramp", 0.0)))
+        self.rate.rise = max(1.0, float(state.get("ramp", 1.0)))
         self.controls = self._controls_at(0.0)

@@ -381,7 +381,6 @@ class Replica:
         answer = self.coder.answer(x, offer, peer_update, own_moments, peer)
         if is_fully_accepted and mixed.size:
             self.policy.on_distance(stats.relative_distance)
-            self.policy.rate.on_gap(2 * stats.displacement_rms)
         return answer, stats
 
     def encode_answer(self, answer: Outgoing[AnyAnswer]) -> Encoded:

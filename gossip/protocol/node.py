@@ -20,7 +20,7 @@ from gossip.protocol.connections.links import LINKS_MAX, Links
 from gossip.protocol.ending.early_stopping import CommonEvaluation
 from gossip.protocol.ending.ending import Ending
 from gossip.protocol.exchanging.batch_size import BatchSize
-from gossip.protocol.exchanging.data_weight import Claim, size_code
+from gossip.protocol.exchanging.data_weight import size_code
 from gossip.protocol.exchanging.exchange import ANSWERING_MAX, Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACING_INPUTS, Pacing
@@ -36,7 +36,6 @@ from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.interface.wire_events import AddressChanged, AddressTried, LinkDown, LinkRefused, LinkUp, ShutOut
 from gossip.protocol.lifecycle import Lifecycle
 from gossip.protocol.members.greetings import PeerGreetings
-from gossip.protocol.members.member import is_stepping
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.donating import Donor
 from gossip.protocol.newcomers.joining import Joiner
@@ -90,7 +89,7 @@ class Node:
         )
         burst = thresholds.credit.burst * self.exchanges.answering_max / ANSWERING_MAX
         self.credit = OfferCredit(self.membership, replace(thresholds.credit, burst=burst))  # limits each peer's offers
-        self.rate_scale = RateScale(self._data_claims, settings)
+        self.rate_scale = RateScale(self.membership, settings)
         self.pacing = Pacing(self.exchanges, settings)
         self.slow_link = SlowLinkWatch(settings.parameters)
         self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_auto else None
@@ -445,12 +444,8 @@ class Node:
         if self.batching is not None:
             effects += self.batching.on_steps(now)
         self.membership.set_status(data_size=size_code(event.data.samples), shares_data=event.data.is_shared)
-        effects += self.rate_scale.on_steps(event, now)
+        effects += self.rate_scale.on_steps(event, self.progress.samples_total / self.settings.batch, now)
         return effects + self._check_link_speed(now) + self.pacing.on_steps(event, now)
-
-    def _data_claims(self) -> list[Claim]:
-        peers = [] if self.membership.cut_off_from else filter(is_stepping, self.membership.alive())
-        return [Claim.of(self.membership.status), *(Claim.of(peer.status) for peer in peers)]
 
     def _check_link_speed(self, now: float) -> list[ev.Effect]:
         """Warn the user if our connection is too slow for the run."""

@@ -95,6 +95,8 @@ class Reports:
             "step_s": round(report.step_s, 6),
             "distance": round(report.distance, 5),
             "rate_scale": round(report.gain, 3) if self.scale.is_applied else 1.0,
+            "rate_bound": report.gain_bound if self.scale.is_applied else None,  # what has decided `rate_scale`
+            "signal_share": report.signal_share,
             "like_data": not report.is_non_iid,  # whether the data look IID
             "heterogeneity": round(report.heterogeneity, 2),
             "step_cpu_s": round(report.step_cpu_s, 6),

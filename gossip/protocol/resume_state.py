@@ -38,6 +38,7 @@ class ResumeState:
             "commands": self.commands.state_dict(),
             "vouched": self.vouching.state_dict(),  # how much work each peer has contributed
             "scores": self.scores.state_dict(),
+            "recipe_batch": self.membership.status.recipe_batch,
         }
 
     def restore(self, resumed: Resumed) -> StepsDone:
@@ -48,6 +49,7 @@ class ResumeState:
             self.commands.restore(state["commands"])
             self.vouching.restore(state.get("vouched", []))  # checkpoints of earlier versions lack this key
             self.scores.restore(state.get("scores", {}))
+            self.membership.set_status(recipe_batch=int(state.get("recipe_batch", 0)))
             # Set this before the end of the run is checked. Otherwise a run that the owner extended would seem over.
             self.progress.samples_total = self.commands.samples or self.progress.samples_total
             if self.batching is not None:

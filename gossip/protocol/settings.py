@@ -32,6 +32,7 @@ class RunSettings:
     is_batch_auto: bool = False  # the same for `batch`
     batch: int = 32
     scales_rate: bool = False  # whether the learning rate, given for one node, is scaled up with the swarm's size
+    counts_worth: bool = False  # whether `samples_total` is given for one node too, so that a sample may count less
     fragments: int  # number of messages in which a joining node downloads the model
     checkpoint_every_s: float = 60.0
     has_local_holdout: bool = False  # each node tests the model on samples that only it has

@@ -5,8 +5,8 @@ learning rate. What later steps or exchanges undo counts little: noise, and the 
 high if all members' steps agree, as with a large batch or early in a run, and if exchanges are rare. It needs nothing
 but the weights, so it is the same for every optimizer and library:
 
-    v        = moving average of x's change in a step, over MEMORY_STEPS + period steps
-    movement = (MEMORY_STEPS + period) rms(v) / (95th percentile of |x|)
+    v        = moving average of x's change in a step, over movement_steps + period steps
+    movement = (movement_steps + period) rms(v) / (95th percentile of |x|)
 """
 
 from __future__ import annotations
@@ -15,14 +15,8 @@ import math
 
 import numpy as np
 
+from gossip.rule.config import GAIN, GainConfig
 from gossip.rule.layout import Floats
-
-MEMORY_STEPS = 7  # with frequent exchanges, about as long as the memory of momentum
-# The quantile of the weights' magnitudes that counts as their size. Unlike the norm, it is neither dominated by the few
-# scales of normalisation layers, nor lowered much by tensors that begin at zero, such as half of LoRA's.
-SIZE_QUANTILE = 0.95
-# A measurement takes 0.1 ms. So only the first steps are measured singly, and later ones in groups of up to this many.
-INTERVAL_STEPS_MAX = 8
 
 
 class Movement:
@@ -30,11 +24,11 @@ class Movement:
 
     Attributes:
         value: The movement; 0 until it is measured, and while the weights are 0.
-        size: The size of the weights; 0 until it is measured.
     """
 
-    def __init__(self) -> None:
-        self.value = self.size = 0.0
+    def __init__(self, config: GainConfig = GAIN) -> None:
+        self.value = 0.0
+        self._config = config
         self._previous: Floats | None = None  # the values at the last measurement
         self._velocity: Floats = np.zeros((), np.float32)
         self._measured_steps = 0
@@ -49,7 +43,8 @@ class Movement:
         """Count steps whose learning rate was multiplied by `factor`, and return whether `measure` is due."""
         self._steps += steps
         self._factor_sum += steps * factor
-        return self._steps >= min(INTERVAL_STEPS_MAX, self._measured_steps / INTERVAL_STEPS_MAX)
+        interval_max = self._config.movement_interval_max
+        return self._steps >= min(interval_max, self._measured_steps / interval_max)
 
     def measure(self, values: Floats, period: float) -> None:
         """Update `value`.
@@ -59,15 +54,14 @@ class Movement:
             period: The steps in which the whole model is averaged once; finite.
         """
         if self._previous is not None and self._factor_sum > 0 and values.size:
-            memory = MEMORY_STEPS + period
+            memory = self._config.movement_steps + period
             step = (values - self._previous) / np.float32(self._factor_sum)
             velocity = self._velocity + np.float32(1 - (1 - 1 / memory) ** self._steps) * (step - self._velocity)
-            rank = int(SIZE_QUANTILE * values.size)
+            rank = int(self._config.size_quantile * values.size)
             size = float(np.partition(np.abs(values), rank)[rank])
             speed = math.sqrt(np.square(velocity, dtype=np.float64).mean())
             if math.isfinite(speed):
                 self._velocity = velocity
-                self.size = size
                 self.value = memory * speed / size if size else 0.0
         self._previous = values
         self._measured_steps += self._steps

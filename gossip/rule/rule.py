@@ -150,7 +150,6 @@ class Rule:
     # cancel between members, so the averaged model moves too slowly. Adam's learning rate is therefore multiplied by
     # the gain even if the swarm does not scale its rate, but at most by this factor (1: not at all).
     adam_rate: float = 4.0
-    adam_period: float = 160.0  # from a period of this many steps, the gain is 1, for every optimizer
 
     # The largest outer momentum. Members that average rarely lower their learning rate, and outer momentum compensates
     # (0 disables both). They do so from the start if they are beyond a third of the relative distance `distance_full`.
@@ -363,7 +362,7 @@ def _ramp(value: float, low: float, high: float) -> float:
 
 
 _LIMITS: dict[str, tuple[float, float]] = {
-    **dict.fromkeys(("window_steps", "memory_windows", "adam_rate", "adam_period", "projection_steps"), (1, 10_000)),
+    **dict.fromkeys(("window_steps", "memory_windows", "adam_rate", "projection_steps"), (1, 10_000)),
     "headroom": (1, 10_000),
     **dict.fromkeys(("second_moments", "momentum_decay", "annealing", "renormalisation"), (0, 1)),
     **dict.fromkeys(("persistence_iid", "persistence_full"), (-2, 2)),

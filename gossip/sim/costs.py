@@ -44,7 +44,7 @@ def modelled_upload(experiment: Experiment) -> float:
     parameters = sum(layer.parameters for layer in experiment.layers)
     step_s = max(modelled_step_s(experiment, parameters), experiment.train.step_s_min)
     exchange = experiment.exchange
-    is_rate_scaled = experiment.train.scaling == "members"
+    is_rate_scaled = experiment.train.scaling != "none"
     task_s = EXCHANGE_OVERHEAD_S + (EXCHANGE_S_PER_PARAMETER + PROJECTIONS_S_PER_PARAMETER) * parameters
     measurements = Measurements(
         step_s=step_s,

@@ -85,7 +85,9 @@ class ArrayLoop:
         )
         self.loop = UserLoop(model, self._hook, self._step, lambda: Score(self._loss()))
 
-    def _hook(self, controls: Callable[[], tuple[float, float]], on_step: Callable[[], None]) -> ExitStack:
+    def _hook(
+        self, controls: Callable[[], tuple[float, float]], on_step: Callable[[], None], pairs: object
+    ) -> ExitStack:
         self._on_step = on_step
         return ExitStack()
 

@@ -19,6 +19,7 @@ from gossip.codec.fragment import fragment_count
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.loop.device_sync import DeviceSync
+from gossip.loop.gradient_pairs import GradientPairs
 from gossip.loop.means import Waits
 from gossip.loop.steps import PAUSE_POLL_S
 from gossip.loop.trainer import LoopTrainer
@@ -52,8 +53,9 @@ class UserLoop(NamedTuple):
     """One member's loop. For PyTorch, `hook` is `gossip.torch.swarm.hook_steps` with its model and optimizer."""
 
     model: UserModel
-    # Installs the optimizer hooks. Its arguments are `LoopTrainer.step_controls` and a callback to run after each step.
-    hook: Callable[[Callable[[], tuple[float, float]], Callable[[], None]], ExitStack]
+    # Installs the optimizer hooks. Its arguments are `LoopTrainer.step_controls`, a callback to run after each step,
+    # and one that returns the loop's `GradientPairs`.
+    hook: Callable[[Callable[[], tuple[float, float]], Callable[[], None], Callable[[], GradientPairs]], ExitStack]
     step: Callable[[float], object]  # trains on one batch; takes the run's progress, 0 to 1
     evaluate: Callable[[], Score]
     scales: Callable[[], bytes] = bytes  # returns the loop's current `Status.scales`
@@ -157,7 +159,7 @@ class LoopWorkers(StagedWorkers):
         self._loop = loop
         self._node = node
         self._draws_curves = evaluates_during_run
-        self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
+        self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step, lambda: trainer.sync.pairs)
         self._finish_task: Waits[object] | None = None  # loads the final model, once training has ended
         self._is_finishing = False  # whether that task is running now
         self._is_doing_jobs = False

@@ -25,7 +25,9 @@ def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
         are_blocks_auto=exchange.blocks == "auto",
         is_batch_auto=train.batch == "auto",
         batch=train.initial_batch,
-        scales_rate=train.scaling == "members",
+        scales_rate=train.scaling != "none",
+        # A loop's "members" is an experiment's "recipe": its steps are always those of one machine.
+        counts_worth=train.scaling == ("members" if experiment.model.torch else "recipe"),
         fragments=fragments,
         checkpoint_every_s=experiment.node.checkpoint_every_s,
         has_local_holdout=experiment.recipe.is_own,

@@ -95,7 +95,7 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     batch: The number of samples in a step. With `"auto"`, each node chooses it by its speed.
     optimizer: The optimizer of each node's local steps.
     learning_rate: The peak learning rate, between a linear warm-up and a cosine decay over the swarm's progress.
-    scaling: Whether more members raise the learning rate, so that the swarm finishes sooner.
+    scaling: Whether more members raise the learning rate, and whether `samples` counts what their steps are worth.
     momentum: The momentum coefficient of `sgd`, `nesterov`, `deflated` and `muon`.
     weight_decay: How strongly each step pulls the weights towards zero.
     prior_precision: Raises `weight_decay` to this divided by all members' training samples, but not above 0.04.
@@ -140,8 +140,11 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     ] = "sgd"
     learning_rate: Annotated[float, Meta(gt=0, le=100, description="a number above 0, at most 100")] = 0.1
     scaling: Annotated[
-        Literal["none", "members"],
-        Meta(description='"members", where learning_rate is that of one node and grows with the swarm; or "none"'),
+        Literal["none", "members", "recipe"],
+        Meta(
+            description='"recipe", where learning_rate and samples are those of one node; "members", where only '
+            'learning_rate is; or "none"'
+        ),
     ] = "none"
     momentum: Annotated[float, Meta(ge=0, lt=1, description="a number from 0 to below 1, not used by adamw")] = 0.9
     weight_decay: Annotated[float, Meta(ge=0, le=1, description="a number from 0 to 1")] = 0.0

@@ -3,7 +3,7 @@
     trainer = transformers.Trainer(model, args, train_dataset=data, callbacks=[gossip.torch.hooks.trainer_callback()])
     trainer = lightning.Trainer(callbacks=[gossip.torch.hooks.lightning_callback("TICKET")])
 
-Such a trainer plans a number of steps, over which its learning rate decays. In a swarm, all members make these steps
+Such a trainer plans a number of steps, over which its learning rate decays. In a swarm, all members advance that plan
 together. So the learning rate follows the swarm's progress, and each member trains on its shard (sharding.py).
 With Accelerate, pass the results of `accelerator.prepare` to `join`.
 """
@@ -86,6 +86,7 @@ def trainer_callback(
             options: dict[str, Any] = {**steps, **wishes, "same": same}
             swarm = join(model, kwargs["optimizer"], ticket, **options)
             announce(swarm, "trainer_callback", bool(ticket), state.max_steps)
+            swarm.on_batch_size((state.train_batch_size or args.train_batch_size) * args.gradient_accumulation_steps)
             loop_frame = caller_outside("transformers.trainer_callback")
             self._watch = LoopWatch(loop_frame, lambda: self._membership.leave(KeyboardInterrupt))
             self._membership.begin(swarm, [] if has_own_data else [kwargs["train_dataloader"]])

@@ -63,10 +63,11 @@ def join(
     Args:
         model: The model to train.
         optimizer: Its optimizer, or a list of several. Only the last one's steps are counted. With None, the loop
-            changes the weights itself, and calls `swarm.step()` after each update.
+            changes the weights itself, multiplies its rate by `swarm.rate_scale`, and calls `swarm.step()` after
+            each update, before it clears the gradients.
         ticket: The ticket of the swarm to join, or the result of `load` to rejoin as the same member. Without one, a
             new swarm is started, which others join with `swarm.ticket`.
-        steps: The length of the run, in optimizer steps of all members together. A joiner uses the swarm's value.
+        steps: The optimizer steps that one machine would make. A joiner uses the swarm's value.
         name: The name of a new run.
         listen: The address to listen on, as for `gossip node`.
         advertise: The address that peers should dial, as for `gossip node`.
@@ -78,9 +79,9 @@ def join(
         loss: Returns the model's loss on a few held-out samples. A joining member uses it to check the models that it
             downloads from peers.
         fresh: Do not resume an unfinished run.
-        scaling: With `"members"`, give the optimizer the learning rate for a single machine; each step multiplies it by
-            `swarm.rate_scale`. Without that, more members often hardly shorten a run. A joiner uses the swarm's
-            setting.
+        scaling: With `"members"`, the learning rate and `steps` are one machine's. The swarm raises the rate, and
+            counts what each step is worth. With `"none"`, all members together make exactly `steps` steps at your
+            rate. A joiner uses the swarm's setting.
         renormalise: If the members' data are non-IID, train BatchNorm layers with the swarm's running statistics (batch
             renormalisation) until the `with` block ends. The more the data differ, the stronger the correction.
         shared_buffers: Names of buffers to average like parameters, the same on all members. Running statistics are
@@ -114,10 +115,8 @@ def join(
         (3.0, 1.0)
     """
     options = loop_options(ticket, listen, advertise, meet, open_port, upload, folder, fresh, rule, samples)
+    has_optimizer = optimizer is not None
     if optimizer is None:
-        if scaling == "members":
-            raise SpecError('scaling="members" needs an optimizer; without one, multiply your rate by swarm.rate_scale')
-        scaling = "none"  # whatever the environment says
         optimizer = ManuallyCountedOptimizers([SGD(unwrapped(model).parameters(), lr=0.0)])
     counts_steps = not isinstance(optimizer, ManuallyCountedOptimizers)
     wrapped = optimizer.optimizers if isinstance(optimizer, ManuallyCountedOptimizers) else optimizer
@@ -132,6 +131,7 @@ def join(
             *arguments,
             shared_buffers=shared_buffers,
             is_rank=is_rank,
+            has_optimizer=has_optimizer,
             private_steps=private_steps,
             values=values,
             same=same,

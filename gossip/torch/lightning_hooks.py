@@ -144,8 +144,8 @@ class GossipCallback(Callback):
         steps: dict[str, Any] = {} if self._ticket or "steps" in self._join_options else {"steps": planned_steps}
         if steps and not 0 < planned_steps < math.inf:
             raise SpecError(
-                "this trainer has no last step: give the callback the number of steps that all members make "
-                "together, such as lightning_callback(steps=100_000)"
+                "this trainer has no last step: give the callback the number of steps that one machine "
+                "would make, such as lightning_callback(steps=100_000)"
             )
         optimizers = (
             trainer.optimizers if module.automatic_optimization else ManuallyCountedOptimizers(trainer.optimizers)
@@ -153,6 +153,8 @@ class GossipCallback(Callback):
         # Pass the DistributedDataParallel wrapper, if any, so that `join` finds the process group.
         swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._join_options)
         announce(swarm, "lightning_callback", bool(self._ticket), planned_steps)
+        batch = sum(loader.batch_size or 0 for loader in find_loaders(trainer.train_dataloader))
+        swarm.on_batch_size(batch * trainer.accumulate_grad_batches if module.automatic_optimization else 0)
         self._membership.begin(swarm, [])
         self._membership.decisions = _share_decisions(trainer, swarm)
         self._membership.decisions.has_own_data = self._has_own_data

@@ -111,6 +111,35 @@ def call_after_each_step(optimizer: Optimizer, call: Callable[[], None]) -> Exit
     return hooks
 
 
+def after_closure(
+    args: tuple[Any, ...], kwargs: dict[str, Any], after: Callable[[], None], before: Callable[[], None] = lambda: None
+) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+    """In a step's pre-hook, have `after` called once the gradients are there: after the step's closure, or else now.
+
+    Args:
+        args: The hook's, which begin with the optimizer.
+        kwargs: The hook's.
+        after: Is called with no arguments.
+        before: Is called before the closure, if there is one.
+
+    Returns:
+        What the hook must return.
+    """
+    closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+    if not callable(closure):
+        after()
+        return None
+    before, after = torch.compiler.disable(before), torch.compiler.disable(after)
+
+    def call(*closure_args: Any, **closure_kwargs: Any) -> Any:
+        before()
+        loss = closure(*closure_args, **closure_kwargs)
+        after()
+        return loss
+
+    return (args, kwargs | {"closure": call}) if "closure" in kwargs else ((args[0], call, *args[2:]), kwargs)
+
+
 def parameter_owners(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tuple[Optimizer, dict[str, Any]]]:
     """Map each parameter to the optimizer and the parameter group that currently hold it."""
     return {

@@ -122,6 +122,7 @@ class Loop:
         self._is_by_epochs = self._planned_steps >= 2 * self._length
         self._rewind = Rewind()
         self._steps = self._iterations = 0  # this member's own
+        self._first_step_samples = 0
         self._stepped_in = 0  # the iteration of the last step
         self._period = 0  # the iterations between the last two steps
         self._is_behind = False  # whether the swarm has ever been ahead of this member's steps
@@ -198,11 +199,18 @@ class Loop:
         for batch in self._source.epoch(lambda: self._is_by_epochs and self._steps > first and len(swarm.keys) > 1):
             steps = self._steps
             yield batch
+            self._count_batch(getattr(loader, "batch_size", None) or 0, has_stepped=self._steps > steps)
             if self._is_by_epochs and self._steps > steps:  # never while gradients accumulate
                 epochs_done = swarm._progress * self._length + ROUNDING
                 if self._has_final_model or (not is_last and epochs_done >= self.count + 1 - self._origin):
                     break
         self._finish(waits=is_last and self._is_by_epochs)
+
+    def _count_batch(self, size: int, has_stepped: bool) -> None:
+        """Tell the swarm how many samples the first step had, with all of its accumulated batches."""
+        self._first_step_samples += size
+        if has_stepped and self._steps == 1:
+            self._swarm.on_batch_size(self._first_step_samples)
 
     def on_step(self, count_step: Callable[[], None]) -> None:
         """Count an optimizer step with `count_step`, or undo it if the final model is loaded."""

@@ -96,8 +96,14 @@ class Ranks(PlainLoop, SavedByReference):
         self._rendezvous.wait_for_all_ranks("join")
         self._run_and_broadcast(lambda _: setattr(self, "_member", join()))
         on_step = self.step if counts_steps else None
-        self._hooks = hook_steps(model, optimizer, lambda: self._controls, on_step, renormalise, self.is_first)
+        member = self._member
+        pairs = None if member is None else lambda: member._sync.pairs
+        self._hooks = hook_steps(model, optimizer, self._step_controls, on_step, pairs, renormalise, self.is_first)
         self._become_newest()
+
+    def _step_controls(self) -> tuple[float, float]:
+        factor, renormalisation, holds_first_step = self._controls
+        return 0.0 if holds_first_step and not self._steps else factor, renormalisation
 
     def step(self) -> None:
         """Count an optimizer step, and broadcast if that is due. All ranks call this, and all get any GossipError."""
@@ -196,6 +202,11 @@ class Ranks(PlainLoop, SavedByReference):
         if self._member is not None:
             self._member.on_dataset(samples, is_shared=is_shared)
 
+    def on_batch_size(self, samples: int) -> None:
+        """Record the samples that each rank has in one optimizer step."""
+        if self._member is not None:
+            self._member.on_batch_size(samples * self._world_size)
+
     @property
     def _progress(self) -> float:
         return self.progress
@@ -257,7 +268,8 @@ class Ranks(PlainLoop, SavedByReference):
     def _state(self, sync_s: float) -> Any:
         """Return (attributes, step controls, steps until the next broadcast, new layout, changes), to be shared.
 
-        The step controls are the learning rate factor and the strength of batch renormalisation.
+        The step controls are the learning rate factor, the strength of batch renormalisation, and whether the first
+        step is held (loop/gradient_pairs.py).
 
         The number of steps is chosen so that applying peers' updates, which took `sync_s` seconds, and sending them on
         stay within their share of the loop's time. A streamed model exchanges less instead.
@@ -279,7 +291,10 @@ class Ranks(PlainLoop, SavedByReference):
             track_changes(trainer.model)
         names = *STATE_ATTRIBUTES, *TRAINING_ATTRIBUTES, *PRIVATE_ATTRIBUTES
         attributes = {name: getattr(self._member, name) for name in names}
-        return attributes, trainer.step_controls(), period, self._new_layout(), changes
+        trainer.sync.hold_step_if_due()
+        policy, pairs = trainer.policy, trainer.sync.pairs
+        controls = policy.rate_factor() * pairs.lengthening, policy.controls.renormalisation, pairs.is_held
+        return attributes, controls, max(period, 1 + pairs.is_held), self._new_layout(), changes
 
     def _new_layout(self) -> Layout | None:
         """Return the first rank's layout (its set of averaged tensors), or None if it was already broadcast."""

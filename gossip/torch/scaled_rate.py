@@ -1,6 +1,7 @@
 """Multiplies an optimizer's learning rates by a factor, for the duration of each step.
 
-The swarm uses this, for example, to raise the learning rate when more members train together.
+The swarm uses this, for example, to raise the learning rate when more members train together. If an optimizer chooses
+its own rate, the step that it has made is multiplied instead.
 """
 
 from __future__ import annotations
@@ -9,20 +10,10 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch.optim import Optimizer
+from torch.optim import Optimizer, Rprop
 
-from gossip.errors import SpecError
-from gossip.torch.optimizers import is_capturing_cuda_graph
+from gossip.torch.optimizers import after_closure, is_capturing_cuda_graph
 from gossip.torch.pickling import UnsavedHook
-
-
-def require_rates(optimizer: Optimizer) -> None:
-    """Raise SpecError unless each parameter group has a learning rate."""
-    if any(group.get("lr") is None for group in optimizer.param_groups):
-        raise SpecError(
-            f'{type(optimizer).__name__} has no "lr" for scaling="members" to multiply; give it a learning rate, or '
-            "train in a swarm without scaling"
-        )
 
 
 class ScaledRate:
@@ -32,10 +23,12 @@ class ScaledRate:
     """
 
     def __init__(self, optimizer: Optimizer, factor: Callable[[], float]) -> None:
-        """Hook into the optimizer. `factor` is called before each step. Groups without a rate are left alone."""
+        """Hook into the optimizer. `factor` is called before each step."""
         self._optimizer = optimizer
         self._factor = factor
         self._original_rates: list[tuple[dict[str, Any], Any]] = []  # (group, unscaled rate), during a step
+        self._starts: list[tuple[torch.Tensor, torch.Tensor]] = []  # (parameter, its copy) of groups without a rate
+        self._step_factor = 1.0
         before = optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step))
         after = optimizer.register_step_post_hook(torch.compiler.disable(self._after_step))
         after.hooks_dict_ref().move_to_end(after.id, last=False)  # the user's own hook may step a scheduler
@@ -48,43 +41,41 @@ class ScaledRate:
             hook.remove()
 
     def _before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Scale the rates, and return the step's arguments with a wrapped closure. `args[0]` is the optimizer."""
+        """Scale the rates, and return the step's arguments with a wrapped closure."""
         if is_capturing_cuda_graph():
             return None
         # The rates are still scaled if the last step raised, or if `super().step()` runs this hook a second time.
         self._restore()
-        if (factor := self._factor()) == 1.0:
+        self._starts = []
+        self._step_factor = self._factor()
+        if self._step_factor == 1.0:
             return None
-        self._scale(factor)
-        if callable(kwargs.get("closure")):
-            return args, kwargs | {"closure": self._with_own_rates(kwargs["closure"], factor)}
-        if len(args) > 1 and callable(args[1]):
-            return (args[0], self._with_own_rates(args[1], factor), *args[2:]), kwargs
-        return None
+        groups = [group for group in self._optimizer.param_groups if not self._has_rate(group)]
+        self._starts = [(p, p.detach().clone()) for group in groups for p in group["params"] if p.requires_grad]
+        self._scale()
+        # The closure runs with unscaled rates, which it may change. Lightning's holds `training_step`.
+        return after_closure(args, kwargs, self._scale, before=self._restore)
 
     def _after_step(self, *_: Any) -> None:
-        if not is_capturing_cuda_graph():
-            self._restore()
-
-    def _with_own_rates(self, closure: Callable[..., Any], factor: float) -> Callable[..., Any]:
-        """Return a closure that runs with unscaled rates, which it may change. Lightning's holds `training_step`."""
-        restore, scale = torch.compiler.disable(self._restore), torch.compiler.disable(self._scale)
-
-        def call(*args: Any, **kwargs: Any) -> Any:
-            restore()
-            loss = closure(*args, **kwargs)
-            scale(factor)
-            return loss
-
-        return call
-
-    def _scale(self, factor: float) -> None:
+        if is_capturing_cuda_graph():
+            return
         self._restore()
-        groups = [group for group in self._optimizer.param_groups if group.get("lr") is not None]
+        while self._starts:
+            parameter, start = self._starts.pop()
+            parameter.data.lerp_(start, 1 - self._step_factor)
+
+    def _has_rate(self, group: dict[str, Any]) -> bool:
+        """Return whether a group's steps follow its "lr". Adafactor may compute its own, and Rprop reads it once."""
+        return not (group.get("lr") is None or group.get("relative_step") or isinstance(self._optimizer, Rprop))
+
+    def _scale(self) -> None:
+        self._restore()
         # `* 1` copies a tensor. All rates are copied first, because groups may share a rate tensor.
-        self._original_rates = [(group, group["lr"] * 1) for group in groups]
+        self._original_rates = [
+            (group, group["lr"] * 1) for group in filter(self._has_rate, self._optimizer.param_groups)
+        ]
         for group, rate in self._original_rates:
-            set_rate(group, rate * factor)
+            set_rate(group, rate * self._step_factor)
 
     def _restore(self) -> None:
         while self._original_rates:

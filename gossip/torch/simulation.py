@@ -41,7 +41,7 @@ def simulate(
     seed: int = 1,
     time_s: float = math.inf,
     together: bool = False,
-    scaling: str = "none",
+    scaling: str = "members",
     renormalise: bool = True,
     shared_buffers: Sequence[str] = (),
     rule: Rule | None = None,
@@ -62,7 +62,7 @@ def simulate(
             the run, from 0 to 1. `evaluate()` returns the loss on held-out samples, or a dict with `"loss"`,
             `"accuracy"` (0 to 1) or both. It runs in evaluation mode and without gradients, and takes no virtual time.
         members: The number of members; 1 is one machine alone.
-        steps: The optimizer steps of all members together.
+        steps: As for `join`.
         step_s: The seconds that one call of `step` takes on the machines that you have in mind.
         link: Each member's speed in both directions, such as `"10 mbit/s"`. Defaults to the preset's speed.
         preset: `"lan"`, `"wan"`, `"home"` or `"hostile"`. Without one, machines are equal and links have no limit.

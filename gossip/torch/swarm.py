@@ -18,7 +18,9 @@ from torch.optim import Optimizer
 
 from gossip.errors import SpecError
 from gossip.loop import environment
+from gossip.loop.arguments import DEFAULT_SCALING
 from gossip.loop.fingerprint import Fingerprint
+from gossip.loop.gradient_pairs import GradientPairs
 from gossip.loop.guards import Probes
 from gossip.loop.means import wait_for
 from gossip.loop.member import LoopMember
@@ -29,6 +31,7 @@ from gossip.torch.buffers import local_buffers
 from gossip.torch.decisions import share_scheduler
 from gossip.torch.final_file import FILE_NAME, save_final_model
 from gossip.torch.frozen_values import frozen_tensors
+from gossip.torch.gradients import GradientSampler, watch_gradients
 from gossip.torch.loop_checks import AverageCheck, BatchCheck, ScheduleCheck
 from gossip.torch.optimizers import (
     Optimizers,
@@ -46,7 +49,7 @@ from gossip.torch.rendezvous import find_process_group
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler, new_sampler
 from gossip.torch.saved_progress import add_progress_to_state_dicts, loaded_progress, store_progress_in_optimizer
-from gossip.torch.scaled_rate import ScaledRate, require_rates
+from gossip.torch.scaled_rate import ScaledRate
 from gossip.torch.scales import current_rate, optimizer_scales, watch_inputs
 from gossip.torch.settings import SameSettings, collect_settings
 from gossip.torch.swarm_reference import SavedByReference
@@ -69,6 +72,7 @@ def hook_steps(
     optimizer: Optimizers,
     controls: Callable[[], tuple[float, float]],
     on_step: Callable[[], None] | None,
+    pairs: Callable[[], GradientPairs] | None = None,
     renormalise: bool = True,
     announces: bool = True,
 ) -> ExitStack:
@@ -79,6 +83,7 @@ def hook_steps(
         optimizer: One optimizer or several.
         controls: Returns the learning rate factor and the strength of renormalisation.
         on_step: Called after each step of the last optimizer.
+        pairs: Returns what measures the gradients, if this process does that.
         renormalise: Whether to use batch renormalisation.
         announces: Whether to print a line about renormalisation once the data count as non-IID.
 
@@ -109,6 +114,8 @@ def hook_steps(
         hooks.callback(layers.set_strength, 0.0)
         for opt in optimizers:  # `controls()[0]` is the learning rate factor
             hooks.callback(ScaledRate(stepping_optimizer(opt), lambda: controls()[0]).remove)
+        if pairs is not None:
+            hooks.callback(watch_gradients(list(map(stepping_optimizer, optimizers)), pairs))
         for opt in optimizers:
             hooks.enter_context(call_after_each_step(opt, partial(after_step, opt)))
         return hooks.pop_all()
@@ -145,11 +152,12 @@ class Swarm(PlainLoop, LoopMember, SavedByReference):
         name: str,
         loss: Callable[[], Any] | None,
         counts_steps: bool = True,
-        scaling: str = "none",
+        scaling: str = DEFAULT_SCALING,
         renormalise: bool = True,
         *,
         shared_buffers: Sequence[str] = (),
         is_rank: bool = False,
+        has_optimizer: bool = True,
         private_steps: int | None = None,
         values: TrainedValues | None = None,
         same: SameSettings = None,
@@ -157,7 +165,8 @@ class Swarm(PlainLoop, LoopMember, SavedByReference):
         """Join or start a swarm; see `join` for the arguments.
 
         If `counts_steps` is False, the caller calls `step`. `is_rank` means that this process is the first of several
-        DistributedDataParallel ranks that form one member. The caller then installs the step hooks.
+        DistributedDataParallel ranks that form one member. The caller then installs the step hooks. Without
+        `has_optimizer`, the loop changes the weights itself, and `optimizer` only lists them.
         """
         if model in _active_swarms:
             raise SpecError("this model is in a swarm already; leave that swarm first")
@@ -166,14 +175,12 @@ class Swarm(PlainLoop, LoopMember, SavedByReference):
         self._values.check_optimizer_trains_model()
         self.model = model
         self.optimizer = optimizer
-        if scaling == "members":
-            for opt in optimizers:
-                require_rates(stepping_optimizer(opt))
         if is_rank and private_steps is not None:
             raise SpecError("private_steps: not supported with several ranks; limit the steps in your own loop")
         privacy = Privacy(model, optimizers, shared_buffers, private_steps)
         self._privacy = privacy
         self._has_several_ranks = is_rank
+        self._own_steps_sampler = None if has_optimizer or is_rank else GradientSampler()
 
         def guarded_loss() -> Any:
             # The loss decides which donors' models are accepted, so peers could learn about private data from that
@@ -206,9 +213,6 @@ class Swarm(PlainLoop, LoopMember, SavedByReference):
         super().__init__(exchanged_model, options, steps, name, scaling=scaling, probes=probes, user_object=model)
         with ExitStack() as on_failure:
             on_failure.callback(self._abort_join)
-            if self.scales_rate:  # a joiner learns this setting only now
-                for opt in optimizers:
-                    require_rates(stepping_optimizer(opt))
             privacy_hooks = privacy.begin(self.folder, self._trainer.steps, self._node.notify, self._on_batch)
             on_failure.enter_context(privacy_hooks)
             self._compare_with_others()
@@ -220,7 +224,9 @@ class Swarm(PlainLoop, LoopMember, SavedByReference):
                 return self._trainer.step_controls()
 
             on_step = self.step if counts_steps else None
-            self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
+            self._hooks = ExitStack()
+            if not is_rank:
+                self._hooks = hook_steps(model, optimizer, controls, on_step, lambda: self._sync.pairs, renormalise)
             self._hooks.enter_context(privacy_hooks)
             self._hooks.enter_context(add_progress_to_state_dicts(optimizers[0], self.saved))
             if not isinstance(model, jit.ScriptModule):  # TorchScript modules do not support hooks
@@ -241,6 +247,18 @@ class Swarm(PlainLoop, LoopMember, SavedByReference):
         """The completed fraction of the run, 0 to 1. A schedule based on it gives late joiners the same rate."""
         self._schedule_check.progress_reads += 1
         return self._progress
+
+    @property
+    def rate_scale(self) -> float:
+        """The factor by which the loop should multiply its learning rate itself; 1 wherever gossip does that.
+
+        Without an optimizer, read it for each step: it is the swarm's gain, and now and then 0 for one step, to measure
+        the gradients' noise. With `scaling="none"`, it is the gain that the swarm could bear.
+        """
+        if self._own_steps_sampler is None or not self.scales_rate:
+            return super().rate_scale
+        self._sync.pairs.enable(is_adaptive=False)  # only now, since a loop that ignores the factor gains nothing
+        return self._trainer.policy.rule_state.scale * self._sync.pairs.factor
 
     @property
     def _progress(self) -> float:
@@ -301,6 +319,8 @@ class Swarm(PlainLoop, LoopMember, SavedByReference):
         if not self._has_stepped and find_process_group(self.model) is not None:
             raise SpecError("DistributedDataParallel has wrapped this model after join(); wrap it first, on all ranks")
         self._has_stepped = True
+        if self._own_steps_sampler is not None and self._sync.pairs.wants_gradient:
+            self._sync.pairs.on_gradient(self._own_steps_sampler.sample(list(self.model.parameters())))
         if self._batch_check is not None:
             self._batch_check.on_step()
             notices = (

@@ -102,7 +102,14 @@ class Batches:
 
         `step`, the number of steps made so far, seeds the random augmentation.
         """
-        indices = self.sampler.next_batch(batch)
+        return self._build(self.sampler.next_batch(batch), step)
+
+    def extra(self, batch: int, rng: np.random.Generator) -> tuple[Inputs, NDArray[np.uint16]]:
+        """Like `next`, but return random samples, and leave the sequence of the steps' batches as it is."""
+        return self._build(self.sampler.random_batch(batch, rng), int(rng.integers(2**62)))
+
+    def _build(self, indices: NDArray[np.int64], step: int) -> tuple[Inputs, NDArray[np.uint16]]:
+        batch = len(indices)
         images = self._images[:batch]
         labels = self._labels[:batch]
         source = self._dataset.train_images

@@ -123,6 +123,10 @@ class NodeTrainer(Protocol):
         """The number of samples trained on so far."""
 
     @property
+    def work(self) -> float:
+        """The samples since this process began, each weighted by what it is worth to the run."""
+
+    @property
     def data_size(self) -> ev.DataSize:
         """The size of the training set, by which the swarm weights this member's steps."""
 
@@ -209,6 +213,9 @@ def steps_done(
         data=trainer.data_size,
         distance=policy.rule_state.distance,
         gain=policy.rule_state.gain,
+        gain_bound=policy.rate.decided.bound,
+        signal_share=round(policy.rate.signal.share, 3) if policy.rate.signal.pairs else None,
+        work=trainer.work if policy.rate.swarm.counts_worth else None,
         share=policy.controls.share,
         headroom=policy.config.rule.allowed_headroom,
         heterogeneity=policy.controls.heterogeneity,

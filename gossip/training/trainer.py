@@ -57,7 +57,6 @@ from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.class_balance import balanced_if_skewed
-from gossip.rule.gain import DAMPED_SGD
 from gossip.spec.sections import TrainSpec
 from gossip.training.anchor import Anchor, ratios_with_added_classes
 from gossip.training.batches import Batches
@@ -67,6 +66,7 @@ from gossip.training.interface import ExchangeCpu, TrainerState, WorkerThread, s
 from gossip.training.logit_adjustment import ClassShares
 from gossip.training.optimizer import Optimizer
 from gossip.training.retention import Retention
+from gossip.training.signal_probe import SignalProbe
 from gossip.training.work_log import WorkLog
 from gossip.transfer.mean import Mean, Means
 from gossip.transfer.transfer import Fragments, ModelTransfer, assemble_into, rows_reader
@@ -145,8 +145,6 @@ class Trainer:
         )
         self.replica = new_replica(self.store, order_seed, policy)
         self.policy = self.replica.policy
-        if not self.optimizer.has_second_moments:
-            self.policy.rate.tolerance = DAMPED_SGD
         self.transfer = ModelTransfer(self.replica)
         self.means = Means(self.replica, rows_reader(self.x), rows_reader(self.x))
         self._renormalising_model = (
@@ -162,6 +160,8 @@ class Trainer:
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, *drawing)
         self.steps = 0
         self.samples = 0
+        self.work = 0.0
+        self._signal_probe = SignalProbe(self.policy.rate.signal, self.optimizer, model_segments(model), order_seed)
         self.progress = self._swarm_progress = self._progress_per_step = 0.0
         self.step_s_min = spec.step_s_min  # minimum duration of a step; the caller of `advance` or `step` enforces it
         self.period = 1  # number of steps between two reports; the core sets it
@@ -309,8 +309,14 @@ class Trainer:
         model supports this diagnosis.
         """
         self._update_common_gradient()
+        is_probed = self.policy.rate.needs_signal and self._signal_probe.is_due()
+        if is_probed:
+            self._loss_and_grad(*self.batches.extra(self.batch, self._signal_probe.rng))
+            self._signal_probe.on_extra_gradient(self.gradient)
         images, labels = self.batches.next(self.batch, self.steps)
         loss = self._loss_and_grad(images, labels)
+        if is_probed:
+            self._signal_probe.on_own_gradient(self.gradient)
         # If the loss has jumped, the policy may revert peers' recent updates. The gradient is then computed again.
         if self.policy.on_own_loss(loss, self.x, self.store.ref):
             loss = self._loss_and_grad(images, labels)
@@ -335,6 +341,7 @@ class Trainer:
         self.retention.on_step(self.store.ref, self.gradient, 1.0 - self._adjustment_weight)
         self.steps += 1
         self.samples += self.batch
+        self.work += self.batch * self.policy.rate.worth()
         self.progress = min(1.0, self.progress + self._progress_per_step)
         self.policy.on_steps(self.x, 1, self.progress)
         return loss

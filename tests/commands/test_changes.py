@@ -433,4 +433,4 @@ def test_missing_data_error_suggests_a_command() -> None:
 
 def test_user_loop_does_not_resume_builtin_trainer_run() -> None:
     experiment = start(FOUNDER).experiment
-    assert not resuming._is_resumable(Path("runs/garden"), experiment, "a swarm", lambda names: bool(names[-1]))
+    assert not resuming._is_resumable(Path("runs/garden"), experiment, "a swarm", lambda names: bool(names[-1]), True)

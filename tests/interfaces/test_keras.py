@@ -28,6 +28,8 @@ from gossip.keras.fit_call import count_samples
 from gossip.keras.settings import layer_settings
 from gossip.keras.variables import ModelVariables
 from gossip.loop.fingerprint import Fingerprint
+from gossip.mixing.learning_rate import RateFactor
+from gossip.rule.signal import Signal
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient")]
 Y = X @ TRUTH
@@ -528,3 +530,44 @@ def test_fit_on_several_devices_is_one_member_or_refused_by_name(
         monkeypatch.setattr(keras.distribution, "distribution", object)
     with pytest.raises(SpecError, match=r"tf\.distribute" if backend == "tensorflow" else r"keras\.distribution"):
         ModelVariables(model)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("SGD", {}),
+        ("SGD", {"momentum": 0.8, "nesterov": True}),
+        ("AdamW", {"beta_1": 0.8}),
+        ("Adam", {"gradient_accumulation_steps": 2}),
+        ("RMSprop", {}),
+    ],
+)
+def test_held_steps_leave_the_weights_and_give_the_gradients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, options: dict[str, Any]
+) -> None:
+    monkeypatch.setattr(RateFactor, "needs_signal", True)
+    model = keras_model(initial_weight(), getattr(keras.optimizers, name)(0.001, **options))
+    batches = options.get("gradient_accumulation_steps", 1)
+    true, weights, gradients = Signal(), [], []
+
+    def before_batch(batch: int, logs: Any) -> None:
+        swarm, rows = hook.swarm, X[16 * batch : 16 * batch + 16]
+        weights.append(swarm.backend.read(swarm.variables.weights.variables[0]).copy())
+        gradients.append((rows.T @ rows @ (weights[-1] - TRUTH)).ravel())
+        if swarm.pairs.wants_gradient and not swarm.pairs.is_held and len(weights) % batches == 0:
+            assert np.array_equal(weights[-1], weights[-2 * batches])
+            true.on_pair(sum(gradients[-2 * batches : -batches]), sum(gradients[-batches:]), is_adaptive=name != "SGD")
+
+    fit(model, hook := member(tmp_path), callbacks.LambdaCallback(on_train_batch_begin=before_batch), epochs=20)
+    measured = hook.swarm._trainer.policy.rate.signal
+    assert measured.pairs >= 5 and measured.share == pytest.approx(true.share, abs=0.07)
+    assert not np.array_equal(weights[0], weights[-1])
+
+
+def test_no_held_steps_in_calls_of_several_steps(tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
+    monkeypatch.setattr(RateFactor, "needs_signal", True)
+    plain, model = (keras_model(initial_weight(), "adam", steps_per_execution=2) for _ in range(2))
+    fit(plain, epochs=5)
+    fit(model, member(tmp_path), epochs=5)
+    assert np.allclose(model.get_weights()[0], plain.get_weights()[0], atol=1e-5)
+    assert capsys.readouterr().err.count("with steps_per_execution above 1") == 1

@@ -145,7 +145,7 @@ def test_slow_loop_makes_no_extra_step(tmp_path: Path, monkeypatch: pytest.Monke
 @pytest.mark.parametrize(("steps_s", "steps"), [([3.0, 3.0], 6), ([0.2, 2.0], 24), ([1.5, 0.5, 1.5], 12)])
 def test_slow_members_share_the_total_steps(tmp_path: Path, steps_s: list[float], steps: int) -> None:
     """Each member may finish one extra step that was in progress when the run ended."""
-    first = LoopMember(model(Weights()), options(tmp_path / "0"), steps, "numbers")
+    first = LoopMember(model(Weights()), options(tmp_path / "0"), steps, "numbers", scaling="none")
     others = [
         LoopMember(model(Weights()), options(tmp_path / f"{number}", first.ticket), 0, "numbers")
         for number in range(1, len(steps_s))

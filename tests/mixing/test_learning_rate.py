@@ -23,12 +23,15 @@ SLOW = 1e-5  # a step, relative to the weights, that is far from the movement li
 class Member:
     """Weights of size 1 that move steadily in one direction, by `speed` times the factor in each step."""
 
-    def __init__(self, members: int, is_adam: bool = False, is_scaled: bool = True, run_steps: float = 1e6) -> None:
+    def __init__(
+        self, members: int, is_adam: bool = False, is_scaled: bool = True, run_steps: float = 1e6, signal: float = 0.0
+    ) -> None:
         self._rng = np.random.default_rng(1)
         self.x, self._direction = self._rng.choice(np.float32([-1, 1]), (2, BLOCKS * BLOCK))
         self._run_steps = run_steps
         self.policy = ExchangePolicy(Layout(BLOCKS, is_adam=is_adam), DEFAULT_POLICY)
-        self.policy.set_rate_scale(SetRateScale(members, is_scaled))
+        self.policy.set_rate_scale(SetRateScale(members, is_scaled, counts_worth=is_scaled))
+        self.policy.rate.signal.share = signal
 
     def train(self, steps: int, speed: float = SLOW, period: float = 1) -> list[float]:
         """Return the factor after each step. The whole model is averaged every `period` steps."""
@@ -48,15 +51,15 @@ def largest_change(factors: list[float]) -> float:
     return max(max(a / b, b / a) for a, b in itertools.pairwise(factors))
 
 
-@pytest.mark.parametrize(("members", "is_adam", "gain"), [(2, False, 2), (8, False, 8), (8, True, 16)])
-def test_factor_rises_from_a_longer_warm_up_to_the_ceiling(members: int, is_adam: bool, gain: float) -> None:
-    factors = Member(members, is_adam).train(520)
-    assert factors[0] == pytest.approx(1 / members) and factors[-1] == pytest.approx(gain)
-    assert factors == sorted(factors) and largest_change(factors) < 1.1
+@pytest.mark.parametrize(("members", "is_adam", "gain"), [(2, False, 2), (8, False, 8), (8, True, 8**1.5)])
+def test_factor_rises_gradually_from_one_to_the_ceiling(members: int, is_adam: bool, gain: float) -> None:
+    factors = Member(members, is_adam).train(700)
+    assert factors[0] < 1.01 and factors[-1] == pytest.approx(gain, rel=0.01)
+    assert largest_change(factors) < 1.01
 
 
 def test_factor_is_bounded_even_if_an_attacker_invents_members() -> None:
-    assert max(Member(4096).train(520)) < 13
+    assert max(Member(4096).train(700)) < 13
 
 
 @pytest.mark.parametrize(("members", "is_scaled", "period"), [(1, True, 1), (8, False, 1), (8, True, math.inf)])
@@ -65,7 +68,7 @@ def test_factor_is_one_alone_without_scaling_or_without_exchanges(members: int, 
 
 
 def test_short_run_reaches_the_ceiling_within_its_first_half() -> None:
-    assert Member(8, is_adam=True, run_steps=30).train(15)[-1] == pytest.approx(16)
+    assert Member(8, run_steps=30).train(15)[-1] == pytest.approx(8)
 
 
 @pytest.mark.parametrize(("period", "gain"), [(10, 4), (40, 2)])
@@ -75,14 +78,18 @@ def test_rare_exchanges_lower_the_gain(period: int, gain: float) -> None:
     assert member.policy.rule_state.gain == pytest.approx(gain, rel=0.05)
 
 
-@pytest.mark.parametrize(("gap", "gain"), [(0.15, 8), (0.3, 4.5), (0.6, 1), (math.inf, 1)])
-def test_distant_peers_lower_the_gain_although_the_weights_move_slowly(gap: float, gain: float) -> None:
-    """Members with classes of their own settle where exchanges undo their steps."""
-    member = Member(8)
-    member.train(520)
-    for _ in range(40):
-        member.policy.rate.on_gap(gap)
-    assert member.train(1) == pytest.approx([gain], rel=0.05)
+def test_signal_bounds_the_gain_only_in_a_swarm_that_measures_it() -> None:
+    scaled, unscaled = Member(4, signal=1.0), Member(4, is_scaled=False, signal=1.0)
+    assert set(scaled.train(400)) == set(unscaled.train(400)) == {1.0}
+    assert (scaled.policy.rate.decided.bound, scaled.policy.rate.worth()) == ("signal", 0.25)
+    assert (unscaled.policy.rule_state.gain, unscaled.policy.rate.worth()) == (4, 1)
+
+
+@pytest.mark.parametrize(("is_adam", "factor"), [(False, 1 / 16), (True, 1 / 4)])
+def test_smaller_batch_makes_shorter_steps_that_count_less(is_adam: bool, factor: float) -> None:
+    member = Member(1, is_adam)
+    member.policy.set_rate_scale(SetRateScale(1, is_applied=True, counts_worth=True, batch_share=1 / 16))
+    assert member.train(1) == [factor] and member.policy.rate.worth() == 1 / 16
 
 
 def test_factor_is_one_soon_after_exchanges_stop_and_returns_gradually() -> None:
@@ -90,7 +97,7 @@ def test_factor_is_one_soon_after_exchanges_stop_and_returns_gradually() -> None
     member.train(520)
     assert set(member.train(400, period=math.inf)[15:]) == {1.0}
     factors = member.train(500)
-    assert factors[-1] == pytest.approx(8) and max(factors[:50]) < 2
+    assert factors[-1] == pytest.approx(8) and max(factors[:50]) < 3
 
 
 def test_factor_rises_gradually_when_members_join_and_falls_when_they_leave() -> None:
@@ -98,14 +105,14 @@ def test_factor_rises_gradually_when_members_join_and_falls_when_they_leave() ->
     factors = member.train(520)[-1:]
     member.policy.set_rate_scale(SetRateScale(8, is_applied=True))
     factors += member.train(300)
-    assert factors[-1] == pytest.approx(8) and largest_change(factors) < 1.02
+    assert factors[-1] == pytest.approx(8) and max(factors[:10]) < 4.5 and largest_change(factors[1:]) < 1.01
     member.policy.set_rate_scale(SetRateScale(3, is_applied=True))
     assert member.train(1) == [3]
 
 
-@pytest.mark.parametrize(("speed", "gain"), [(0.1 / 8 / 3, 3), (0.1 / 8 / 6, 6), (0.1, 1)])
+@pytest.mark.parametrize(("speed", "gain"), [(0.05 / 8 / 3, 3), (0.05 / 8 / 6, 6), (0.1, 1)])
 def test_factor_keeps_fast_weights_at_the_movement_limit(speed: float, gain: float) -> None:
-    """Eight steps may move the weights by a tenth of their size."""
+    """Eight steps may move the weights by a twentieth of their size."""
     member = Member(8)
     member.train(520)
     member._direction[:] = 0
@@ -116,18 +123,16 @@ def test_factor_keeps_fast_weights_at_the_movement_limit(speed: float, gain: flo
     assert member.train(20, speed) == pytest.approx([gain] * 20, rel=0.05)
 
 
-def test_too_high_a_rate_is_lowered_only_in_the_first_steps() -> None:
+def test_rate_that_is_too_high_already_stays_as_it_is_and_counts_as_one_machines() -> None:
     member = Member(4)
-    first = member.train(20, speed=1.0)
-    member.train(80)
-    assert max(first) == 0.25 and min(member.train(400, speed=1.0)) >= 1
+    assert max(member.train(20, speed=1.0)) < 1.02 and member.policy.rate.worth() == 0.25
 
 
 @pytest.mark.parametrize("zero_share", [0.75, 1.0], ids=["LoRA", "all"])
 def test_factor_reaches_the_ceiling_if_weights_begin_at_zero(zero_share: float) -> None:
     member = Member(4, is_adam=True)
     member.x[: int(zero_share * member.x.size)] = 0
-    assert member.train(600, speed=1e-3)[-1] == pytest.approx(4 ** (4 / 3))
+    assert member.train(600, speed=1e-4)[-1] == pytest.approx(4**1.5, rel=0.01)
 
 
 def test_restarted_member_does_not_ramp_again() -> None:

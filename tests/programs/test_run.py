@@ -100,7 +100,7 @@ def test_mistakes_get_one_message(arguments: list[str], message: str, tmp_path: 
 
 
 def test_variables_replace_only_the_arguments_that_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    launch = Launch(listen="none", meet="a.test,b.test", upload="1 mbit/s", run_dir="there", scaling="members")
+    launch = Launch(listen="none", meet="a.test,b.test", upload="1 mbit/s", run_dir="there", scaling="none")
     for name, value in launch.variables().items():
         monkeypatch.setenv(name, value)
     options = loop_options("", DEFAULT_LISTEN, "", (), False, "", None, False, None, None)
@@ -110,10 +110,9 @@ def test_variables_replace_only_the_arguments_that_are_left_out(monkeypatch: pyt
         "1 mbit/s",
         Path("there"),
     )
-    assert (chosen_scaling(DEFAULT_SCALING, options), chosen_scaling("none", options)) == ("members", "none")
+    assert (chosen_scaling(DEFAULT_SCALING), chosen_scaling("members")) == ("none", "members")
     options = loop_options("T", "tcp://0.0.0.0:0", "", "none", False, "2 mbit/s", "here", False, None, None)
     assert (options.listen, options.upload, options.run_dir) == ("tcp://0.0.0.0:0", "2 mbit/s", Path("here"))
-    assert chosen_scaling(DEFAULT_SCALING, options) == "none"  # a newcomer follows the swarm
 
 
 @pytest.mark.parametrize(("ticket", "port"), [("", 7700), ("T", 0)])
@@ -167,11 +166,14 @@ def largest_error(model: Any) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("library", ["transformers", "lightning", "keras"])
-def test_unedited_programs_save_the_same_model(library: str, tmp_path: Path) -> None:
-    outputs, saved = run_pair(tmp_path, library, "--", sys.executable)
+@pytest.mark.parametrize(("library", "scaling"), [("transformers", "none"), ("lightning", "none"), ("keras", "")])
+def test_unedited_programs_save_the_same_model(library: str, scaling: str, tmp_path: Path) -> None:
+    """With the default scaling, a member may make all 200 steps of so short a run."""
+    outputs, saved = run_pair(tmp_path, library, "--", sys.executable, GOSSIP_SCALING=scaling)
     assert all(output.count("trains a second time") == 1 and "others join" not in output for output in outputs)
-    assert len(saved) == 2 and max(model["steps"] for model in saved) < 200  # neither has made all the steps
+    assert len(saved) == 2 and min(model["steps"] for model in saved) > 5, "both train after they have met"
+    if scaling == "none":
+        assert max(model["steps"] for model in saved) < 200  # neither has made all the steps
     assert largest_error(saved[0]) < 0.1
 
 

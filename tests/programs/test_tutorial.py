@@ -65,6 +65,8 @@ def last_checkpoint_number(folder: Path) -> int:
 
 def test_both_machines_save_the_same_trained_adapter(tmp_path: Path) -> None:
     pytest.importorskip("peft")
+    import torch
+
     assert "gossip" not in SCRIPT
     first_folder, second_folder = folders = tmp_path / "first", tmp_path / "second"
     for folder in folders:
@@ -80,9 +82,12 @@ def test_both_machines_save_the_same_trained_adapter(tmp_path: Path) -> None:
 
     assert all("the mean of 2 members' models" in output for output in outputs)
     own_steps = {folder: last_checkpoint_number(folder) for folder in folders}
-    assert sum(own_steps.values()) < 2 * STEPS
-    saved = [folder / "adapter" for folder in folders]
-    saved += [folder / "checkpoints" / f"checkpoint-{steps}" for folder, steps in own_steps.items()]
+    assert all(3 < steps <= STEPS for steps in own_steps.values()), "both train after they have met"
+    checkpoints = [folder / "checkpoints" / f"checkpoint-{steps}" for folder, steps in own_steps.items()]
+    for checkpoint in checkpoints:
+        schedule = torch.load(checkpoint / "scheduler.pt")
+        assert schedule["_last_lr"][0] < 0.05 * schedule["base_lrs"][0], "the schedule ends with the run"
+    saved = [folder / "adapter" for folder in folders] + checkpoints
     assert len({(folder / "adapter_model.safetensors").read_bytes() for folder in saved}) == 1
     (loss,) = {float(re.search(r"held-out loss (\S+)", output)[1]) for output in outputs}
     assert loss < 3.7  # about 4.0 before training, and 3.4 after it

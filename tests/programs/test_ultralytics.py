@@ -102,7 +102,8 @@ def result(folder: Path) -> dict[str, Any]:
     return json.loads((folder / "result.json").read_text())
 
 
-def test_late_joiner_shares_the_schedule_and_saves_the_same_model(tmp_path: Path) -> None:
+def test_late_joiner_shares_the_schedule_and_saves_the_same_model(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setenv("GOSSIP_SCALING", "none")
     process = start(tmp_path / "first")
     try:
         lines = ""

@@ -55,7 +55,7 @@ def restart(loop: Any, source: str) -> Any:
 @pytest.mark.parametrize("name", PROGRESS)
 @pytest.mark.parametrize("source", ["own-checkpoint", "only-own-checkpoint", "gossip-save", "run-folder"])
 def test_stopped_loop_continues_from_the_same_progress(release: str, name: str, source: str) -> None:
-    """Without its run folder, the loop starts a new swarm."""
+    """Without its run folder, the loop starts a new swarm, which has the current default of `scaling`."""
     from tests.released.plain_loop import SCALINGS, STOPPED_STEPS, PlainLoop
 
     loop = PlainLoop(f"{name}/first")
@@ -68,7 +68,7 @@ def test_stopped_loop_continues_from_the_same_progress(release: str, name: str, 
     with loop.join(restart(loop, source), **SCALINGS[name]) as swarm:
         start = swarm.progress
         assert (start, swarm.total_steps) == (pytest.approx(PROGRESS[name], abs=TOLERANCE), RUN_STEPS)
-        assert swarm.scales_rate == (name == "scaled")
+        assert swarm.scales_rate == (name == "scaled" or source == "only-own-checkpoint")
         assert (swarm.saved().swarm.swarm_id == swarm_id) == (source != "only-own-checkpoint")
         assert list(changed_values(tensors, loop.state()["tensors"], tolerance)) == []
         counts = swarm.range(RUN_STEPS)

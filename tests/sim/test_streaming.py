@@ -33,8 +33,8 @@ def test_a_streamed_model_fills_its_link_whatever_the_step_time(
             lambda _: 1.0,
         )
 
-    link = {"upload_bytes_per_s": bytes_per_step / step_s, "delay_s": 0.01}
-    gossip.arrays.simulate(member, members=2, steps=2 * STEPS, step_s=step_s, together=True, folder=tmp_path, **link)
+    options = {"upload_bytes_per_s": bytes_per_step / step_s, "delay_s": 0.01, "scaling": "none", "folder": tmp_path}
+    gossip.arrays.simulate(member, members=2, steps=2 * STEPS, step_s=step_s, seed=4, together=True, **options)
     events = list(read_events(next(tmp_path.rglob("events.jsonl"))))
     statuses = [event for event in events if event["node"] == "n0" and "bytes_sent" in event and "step" in event]
     first, last = (next(event for event in statuses if event["step"] >= share * STEPS) for share in (0.6, 0.95))

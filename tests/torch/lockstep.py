@@ -57,8 +57,9 @@ def keep_pace(swarm: Any, peer_steps: Callable[[int], int] = lambda steps: steps
         return
 
     def may_continue() -> bool:
-        peers = swarm._node.others
-        return swarm._node.is_over or any(peer.samples >= steps or peer.phase == Phase.SETTLING for peer in peers)
+        return swarm._node.is_over or any(
+            peer.samples >= steps or peer.is_spent or peer.phase == Phase.SETTLING for peer in swarm._node.others
+        )
 
     wait_until(may_continue)
     swarm._node.recount()

@@ -149,7 +149,7 @@ class Watch(transformers.TrainerCallback):
             print(json.dumps(hook.swarm.ticket if hook.swarm else ""), flush=True)
             sys.stdin.readline()
 
-hook = trainer_callback(ticket, evaluates_mean=bool(best), listen="tcp://127.0.0.1:0", folder=name)
+hook = trainer_callback(ticket, evaluates_mean=bool(best), scaling="none", listen="tcp://127.0.0.1:0", folder=name)
 evaluation = dict(eval_strategy="steps", save_strategy="steps", eval_steps=10, save_steps=10, learning_rate=0.05,
                   load_best_model_at_end=True, metric_for_best_model="loss") if best else dict(save_strategy="no")
 arguments = transformers.TrainingArguments(
@@ -314,7 +314,7 @@ def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) 
     other = Sum()
     wrapper = torch.nn.ModuleDict({"model": other})  # gives the parameters the same names as in the LightningModule
     optimizer = torch.optim.AdamW(other.parameters(), lr=0.05)
-    swarm = join(wrapper, optimizer, steps=160, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
+    swarm = join(wrapper, optimizer, steps=160, scaling="none", listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
     head_start = 32
 
     def step() -> None:
@@ -409,7 +409,7 @@ class Watch(lightning.pytorch.Callback):
             print(json.dumps(hook.swarm.ticket), flush=True)
             sys.stdin.readline()
 
-hook = lightning_callback(ticket, listen="tcp://127.0.0.1:0", folder=name)
+hook = lightning_callback(ticket, scaling="none", listen="tcp://127.0.0.1:0", folder=name)
 trainer = lightning.Trainer(
     accelerator="cpu", strategy="ddp" if devices > 1 else "auto", devices=devices, max_steps=160,
     callbacks=[hook, Watch()], logger=False, enable_checkpointing=False, enable_progress_bar=False,

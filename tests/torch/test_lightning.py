@@ -160,7 +160,7 @@ def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
     other, module = Module(), Module()
     other.backbone.requires_grad_(False)
     optimizer = other.configure_optimizers()
-    swarm = join(other, optimizer, steps=800, listen=LISTEN, folder=tmp_path / "a")
+    swarm = join(other, optimizer, steps=800, scaling="none", listen=LISTEN, folder=tmp_path / "a")
     callback = lightning_callback(swarm.ticket, listen=LISTEN, folder=tmp_path / "b")
     step_permits = threading.Semaphore(0)
 
@@ -205,6 +205,8 @@ class FakeSwarm:
     progress = property(lambda self: min(1.0, self.steps / self.total_steps))
     is_over = property(lambda self: self.progress == 1)
     digest = ticket = ""
+
+    def on_batch_size(self, samples: int) -> None: ...
 
     def log(self, loss: Any) -> None:
         self.model.reported = loss.item()

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import inspect
 import time
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -47,7 +50,8 @@ print(json.dumps([batches, rates, said]))
 def run_pair(program: str, forks: ForkServer, folder: Path) -> list[Any]:
     def start(name: str, ticket: str) -> Any:
         (folder / name).mkdir()
-        return forks.start(MEMBER, folder / name, program, GOSSIP_JOIN=ticket, GOSSIP_LISTEN=small_loop.LISTEN)
+        variables = {"GOSSIP_JOIN": ticket, "GOSSIP_LISTEN": small_loop.LISTEN, "GOSSIP_SCALING": "none"}
+        return forks.start(MEMBER, folder / name, program, **variables)
 
     first = start("first", "")
     second = start("second", first.read_json())
@@ -181,6 +185,25 @@ def test_one_epoch_needs_no_range(tmp_path: Path) -> None:
     assert swarm.is_over and swarm.saved() is None
 
 
+def test_batches_are_compared_with_those_of_the_first_member(tmp_path: Path) -> None:
+    def train(swarm: Any, batch_size: int) -> Iterator[float]:
+        for _ in swarm.batches(torch.utils.data.DataLoader(range(48_000), batch_size)):
+            small_loop.step(swarm.model, swarm.optimizer)
+            time.sleep(0.01)
+            yield swarm._trainer.policy.rate.swarm.batch_share
+
+    with (
+        small_loop.join(small_loop.network(), tmp_path / "first", steps=3_000) as first,
+        small_loop.join(small_loop.network(), tmp_path / "second", first.ticket, steps=3_000) as second,
+        closing(train(first, 16)) as first_shares,
+        closing(train(second, 2)) as second_shares,
+    ):
+        assert next(shares for shares in zip(first_shares, second_shares, strict=False) if min(shares) < 1) == (
+            1,
+            1 / 8,
+        )
+
+
 def test_mistakes_get_one_message(tmp_path: Path) -> None:
     model = small_loop.network()
     for average, message in (object(), "pass that attribute"), (model, "no trained tensors of its own"):
@@ -198,28 +221,40 @@ def test_mistakes_get_one_message(tmp_path: Path) -> None:
             swarm.range(5)
 
 
+# Before each step, a rank adds the sum of its weights to sums.txt.
 RANK = """
 import os, sys, torch, gossip.torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from tests.torch import plain_loops
 torch.distributed.init_process_group("gloo", store=torch.distributed.FileStore("../store", 2), rank=RANK, world_size=2)
 network = plain_loops.network
 class Wrapper(torch.nn.parallel.DistributedDataParallel):
     state_dict = lambda self: self.module.state_dict()
 plain_loops.network = lambda: Wrapper(network())
+def record(optimizer, *_):
+    with open("sums.txt", "a") as sums:
+        print(sum(part.double().sum().item() for part in optimizer.param_groups[0]["params"]), file=sums)
+register_optimizer_step_pre_hook(record)
 """
 
 
-def test_ranks_count_alike_and_all_save_the_common_model(forks: ForkServer, tmp_path: Path) -> None:
+@pytest.mark.parametrize("scaling", ["none", pytest.param("", id="default")])
+def test_ranks_count_alike_and_all_save_the_common_model(scaling: str, forks: ForkServer, tmp_path: Path) -> None:
     def start(name: str, script: str, ticket: str) -> Any:
         (tmp_path / name).mkdir()
-        variables = {"GOSSIP_JOIN": ticket, "GOSSIP_LISTEN": small_loop.LISTEN}
+        variables = {"GOSSIP_JOIN": ticket, "GOSSIP_LISTEN": small_loop.LISTEN, "GOSSIP_SCALING": scaling}
         return forks.start(script, tmp_path / name, "by_steps_saving_first", **variables)
 
     first = start("first", MEMBER, "")
     ticket = first.read_json()
     ranks = [start(rank, RANK.replace("RANK", rank) + MEMBER, ticket) for rank in "01"]
     _, rates, other_rates = (process.read_json()[1] for process in (first, *ranks))
-    assert rates == other_rates and len(rates) < STEPS * 0.7
+    sums, other_sums = ((tmp_path / rank / "sums.txt").read_text().split() for rank in "01")
+    assert rates == other_rates and sums == other_sums
+    if scaling == "none":
+        assert len(rates) < STEPS * 0.7
+    else:
+        assert any(before == after for before, after in pairwise(sums[: len(sums) // 2])), "both hold some steps"
     final = torch.load(tmp_path / "first/runs/torch/final.pt")["model"]
     assert all(are_equal(torch.load(tmp_path / name / "last.pt")["model"], final) for name in ("first", *"01"))
 

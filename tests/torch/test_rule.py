@@ -23,6 +23,7 @@ from gossip.loop.trainer import LoopTrainer  # noqa: E402
 from gossip.mixing.config import PolicyConfig  # noqa: E402
 from gossip.protocol.interface.events import SetRateScale  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
+from gossip.rule.config import GainConfig  # noqa: E402
 from gossip.spec.experiment import from_table  # noqa: E402
 from gossip.torch import join  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
@@ -64,7 +65,9 @@ class UnquantizedGroup(Group):
         self.decode_directions = self.decode_rounded = lambda data: np.frombuffer(data, np.float32).copy()
 
 
-POLICY = PolicyConfig(rule=RoundRobinRule(codec=Float32(), distance_full=0.02, adam_period=40, headroom=1))
+POLICY = PolicyConfig(
+    rule=RoundRobinRule(codec=Float32(), distance_full=0.02, headroom=1), gain=GainConfig(drift_period=40)
+)
 
 
 class TrainerPair:

@@ -1,8 +1,4 @@
-"""Tests `scaling="members"` in a user's own loop. Skipped where PyTorch is not installed.
-
-With this option, the learning rate is multiplied by `rate_scale`, which grows with the number of members that train
-together in the swarm. The founder chooses the option for all members.
-"""
+"""Tests that a user's own loop gets its recipe's model in a swarm. Skipped where PyTorch is not installed."""
 
 from __future__ import annotations
 
@@ -16,12 +12,14 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 
 import gossip.torch as gossip_torch  # noqa: E402
 from gossip.errors import SpecError  # noqa: E402
+from gossip.loop.gradient_pairs import GradientPairs  # noqa: E402
+from gossip.rule.signal import Signal  # noqa: E402
+from gossip.torch.gradients import watch_gradients  # noqa: E402
 from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 
 RATE = 1e-4
-TIP = 'start it with scaling="members"'
 
 
 def member(folder: Path, ticket: str = "", **options: Any) -> Any:
@@ -37,36 +35,104 @@ def record_rates(optimizer: Any) -> list[float]:
     return rates
 
 
-@pytest.mark.parametrize("scaling", ["members", "none"])
-def test_rate_scale_grows_with_second_member_and_follows_founder_setting(
-    tmp_path: Path, scaling: str, capfd: Any
-) -> None:
+@pytest.mark.parametrize("options", [{}, {"scaling": "none"}], ids=["default", "none"])
+def test_gain_is_applied_once_by_gossip_or_else_offered_to_the_loop(tmp_path: Path, options: dict[str, str]) -> None:
     with (
-        member(tmp_path / "a", steps=10**9, scaling=scaling) as first,
+        member(tmp_path / "a", steps=10**9, **options) as first,
         member(tmp_path / "b", first.ticket) as second,
     ):
         rates = record_rates(second.optimizer)
         deadline = time.perf_counter() + 60.0
-        has_scale_grown = False
-        printed = ""
-        while not has_scale_grown:
+        while not rates or second.rate_scale * rates[-1] < 1.5 * RATE:
             assert time.perf_counter() < deadline, second.rate_scale
-            printed += capfd.readouterr().err
-            has_scale_grown = second.rate_scale > 1.5 and (scaling == "members" or TIP in printed)
             for swarm in (first, second):
-                swarm.model(torch.rand(2, 4)).sum().backward()
+                (swarm.model(torch.randn(2, 4)) * torch.randn(2, 4)).sum().backward()
                 swarm.optimizer.step()
                 swarm.optimizer.zero_grad()
             time.sleep(0.002)
-        assert second.optimizer.param_groups[0]["lr"] == RATE
-    assert rates[0] == RATE and max(rates) <= 2 * RATE
-    assert (max(rates) > 1.2 * RATE) == (scaling == "members")
-    assert (printed + capfd.readouterr().err).count(TIP) == (scaling == "none")
+        assert second.optimizer.param_groups[0]["lr"] == RATE == rates[0]
+        assert (second.rate_scale == 1) == (0 in rates) == (max(rates) > 1.2 * RATE) == (not options)
+
+
+def simulated(members: int, noise: float, make_optimizer: Any, **options: Any) -> tuple[float, float]:
+    """Return how far the final model has moved down a constant slope, and the seconds that this took."""
+    models = []
+
+    def make_member(number: int) -> Any:
+        models.append(model := torch.nn.Linear(64, 16, bias=False))
+        optimizer = make_optimizer(model.parameters())
+
+        def step(progress: float) -> None:
+            model.weight.grad = 1 + noise * torch.randn(16, 64)
+            optimizer.step()
+
+        return model, optimizer, step, lambda: 0.0
+
+    run = gossip_torch.simulate(make_member, members=members, steps=600, step_s=0.1, together=True, **options)
+    return -models[0].weight.mean().item(), run.result["virtual_s"]
+
+
+@pytest.mark.parametrize(("noise", "time_shares"), [(10.0, (0.25, 0.45)), (0.1, (0.9, 1.1))], ids=["noise", "signal"])
+def test_swarm_moves_as_far_as_one_machine_and_sooner_if_gradients_are_noisy(
+    tmp_path: Path, noise: float, time_shares: tuple[float, float]
+) -> None:
+    def sgd(parameters: Any) -> Any:
+        return torch.optim.SGD(parameters, lr=RATE / (1 + noise))
+
+    alone, alone_s = simulated(1, noise, sgd, folder=tmp_path / "alone")
+    swarm, swarm_s = simulated(4, noise, sgd, folder=tmp_path / "swarm")
+    assert (swarm - alone) / (600 * RATE / (1 + noise)) == pytest.approx(0, abs=0.08)
+    assert time_shares[0] < swarm_s / alone_s < time_shares[1]
+
+
+def test_loop_without_an_optimizer_is_measured_once_it_reads_the_factor(tmp_path: Path) -> None:
+    models = [torch.nn.Linear(32, 32, bias=False) for _ in range(2)]
+    options = {"listen": "tcp://127.0.0.1:0", "steps": 10**9}
+    with (
+        gossip_torch.join(models[0], None, folder=tmp_path / "a", **options) as first,
+        gossip_torch.join(models[1], None, first.ticket, folder=tmp_path / "b", **options) as second,
+    ):
+        factors = [1.0]
+        deadline = time.perf_counter() + 60.0
+        while factors[-1] < 1.5:
+            assert time.perf_counter() < deadline, factors[-8:]
+            factors.append(second.rate_scale)
+            for swarm, factor in (first, 1.0), (second, factors[-1]):
+                swarm.model.weight.grad = torch.randn(32, 32)
+                swarm.model.weight.data -= RATE * factor * swarm.model.weight.grad
+                swarm.step()
+            time.sleep(0.002)
+        assert 0 in factors and first._trainer.policy.rate.worth() == 0.5
+
+
+def test_gradients_are_sampled_before_the_step_overwrites_them_and_after_its_closure() -> None:
+    weights = [torch.nn.Parameter(torch.zeros(size)) for size in (3, 2)]  # the second gets no gradient
+    optimizer = torch.optim.SGD(weights, lr=1.0, momentum=0.9, nesterov=True, foreach=True)
+    pairs = GradientPairs(signal := Signal())
+    watch_gradients([optimizer], lambda: pairs)
+    for gradient in [1.0, 1, 1], [1.0, 0, 0], [0.0, 1, 0]:
+        optimizer.step(lambda gradient=gradient: setattr(weights[0], "grad", torch.tensor(gradient)))
+        pairs.end_step()
+        pairs.begin_if_due()
+    assert (signal.pairs, signal.share) == (1, 0.5)  # the mean of a cosine of 0 and the initial 1
+
+
+@pytest.mark.parametrize("factor", [0.0, 3.0])
+def test_step_is_multiplied_if_the_optimizer_ignores_its_rate(factor: float) -> None:
+    adafactor = pytest.importorskip("transformers.optimization").Adafactor
+    for make in lambda weights: adafactor(weights, lr=None, relative_step=True), torch.optim.Rprop:
+        plain, scaled = (torch.nn.Parameter(torch.ones(2, 2)) for _ in range(2))
+        optimizers = make([plain]), make([scaled])
+        ScaledRate(optimizers[1], lambda: factor)
+        for weight, optimizer in zip((plain, scaled), optimizers, strict=True):
+            weight.grad = torch.ones(2, 2)
+            optimizer.step()
+        assert plain.max() < 1 and torch.allclose(scaled - 1, factor * (plain - 1), atol=1e-6)
 
 
 def test_joiner_is_warned_that_it_cannot_enable_scaling(tmp_path: Path) -> None:
     with (
-        member(tmp_path / "a", steps=10**9) as first,
+        member(tmp_path / "a", steps=10**9, scaling="none") as first,
         pytest.warns(UserWarning, match="has no effect"),
         member(tmp_path / "b", first.ticket, scaling="members") as second,
     ):
@@ -129,11 +195,4 @@ def test_rate_is_restored_after_failed_step() -> None:
 def test_invalid_scaling_is_refused_before_swarm_starts(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match=r"""scaling=True: expected "members" or "none\""""):
         member(tmp_path / "a", steps=10, scaling=True)
-    model = torch.nn.Linear(4, 4)
-    optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
-    optimizer.param_groups[0]["lr"] = None  # as in Hugging Face's Adafactor with relative steps
-    with pytest.raises(SpecError, match='SGD has no "lr"'):
-        gossip_torch.join(
-            model, optimizer, steps=10, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
-        )
     assert not (tmp_path / "a").exists()

@@ -58,7 +58,7 @@ def size_class(request: Any, monkeypatch: pytest.MonkeyPatch) -> str:
 
 def test_members_learn_together_and_end_with_one_model(size_class: str, tmp_path: Path) -> None:
     members = MemberFactory()
-    run = run_simulation(members, tmp_path / "run", link="10 mbit/s", delay_s=0.02)
+    run = run_simulation(members, tmp_path / "run", link="10 mbit/s", delay_s=0.02, scaling="none")
     first, *others = (model.weight for model in members.models)
     assert run.loss < 0.05 and run.accuracy is None and len(others) == 2
     assert all(first.allclose(weight, atol=1e-3) if size_class == "small" else first.equal(weight) for weight in others)

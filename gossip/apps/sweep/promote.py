@@ -27,7 +27,7 @@ def promoted_spec(base: BaseConfig, point: Point, out: Path, *, adds_scaling: bo
         base: The swept experiment. The sweep's own options, such as --sample, are not included.
         point: The trial's hyperparameters.
         out: Where the file will be written. Relative paths are adjusted to it.
-        adds_scaling: Add `train.scaling = "members"` unless that key is set. Trials are tuned on a single node, and
+        adds_scaling: Add `train.scaling = "recipe"` unless that key is set. Trials are tuned on a single node, and
             this setting adapts their hyperparameters to the number of nodes in a real run.
 
     Returns:
@@ -39,7 +39,7 @@ def promoted_spec(base: BaseConfig, point: Point, out: Path, *, adds_scaling: bo
     changes = dict(point)
     table = tomllib.loads(base.text)
     if adds_scaling and "scaling" not in table.get("train", {}):
-        changes.setdefault("train.scaling", "members")
+        changes.setdefault("train.scaling", "recipe")
     for section, name in PATH_KEYS:
         path = changes.get(f"{section}.{name}") or table.get(section, {}).get(name, "")
         is_path = name == "init" or path.endswith(".toml")  # otherwise it names a built-in data set

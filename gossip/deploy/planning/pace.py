@@ -39,7 +39,7 @@ def predict_pace(experiment: Experiment, costs: Measured, round_trip_s: float, u
     # Extrapolate the CPU time to an exchange of the whole model. `fixed_share` is the overhead of any exchange.
     full_model_factor = (1 + DEFAULTS.pace.fixed_share) / (costs.blocks + DEFAULTS.pace.fixed_share)
     momentum_cost = MOMENTUM_COST if costs.with_momentum else 1.0
-    scales_learning_rate = experiment.train.scaling == "members"
+    scales_learning_rate = experiment.train.scaling != "none"
     measurements = Measurements(
         step_s=costs.step_s,
         step_cpu_s=costs.step_s,

@@ -15,9 +15,8 @@ from typing import Any
 
 from gossip.deploy.planning.measured import Measured
 from gossip.deploy.planning.pace import EVALUATION_SHARE, EXCHANGE_OVERHEAD_S, predict_pace, predict_traffic
-from gossip.rule import Rule
-from gossip.rule.gain import ADAM, DAMPED_SGD, averaged_members, ceiling, movement_limit
-from gossip.rule.movement import MEMORY_STEPS
+from gossip.rule.config import GAIN
+from gossip.rule.gain import Situation, decide
 from gossip.spec import Experiment
 from gossip.spec.units import duration
 from gossip.training.trainer import learning_rate_at
@@ -34,6 +33,7 @@ STALE_ROUND_TRIP_STEPS = 2.0
 # Converts the distance that a step puts between two new models into the movement per step (rule/movement.py) in the
 # middle of a run. It was fitted to the same runs.
 MOVEMENT_PER_DISTANCE = 0.03
+SIGNAL_SHARE = 0.15  # typical of a convnet with batches of 32 (rule/signal.py); a plan does not measure it
 FINAL_AVERAGING_S = 1.0  # duration of the model averaging after the last step
 SCHEDULE_POINTS = 10  # number of points at which the learning-rate schedule is sampled
 MARGINAL_GAIN_MIN = 0.1  # another machine is worthwhile if it adds this much to the speed-up
@@ -113,13 +113,19 @@ def _at_schedule_point(
 def _predict_scale(experiment: Experiment, costs: Measured, nodes: int, period: float, progress: float) -> float:
     """Return the factor on the learning rate at this `progress`, if averaging the model takes `period` steps."""
     train = experiment.train
-    if train.scaling != "members":
+    if train.scaling == "none":
         return 1.0
-    tolerance = ADAM if train.optimizer == "adamw" else DAMPED_SGD
     rate = learning_rate_at(progress, 1.0, train.warmup)
-    movement = MOVEMENT_PER_DISTANCE * (MEMORY_STEPS + period) * rate * costs.distance
-    limit = movement_limit(movement, progress, train.samples / train.initial_batch / nodes, tolerance)
-    return max(1.0, min(ceiling(averaged_members(nodes, period, Rule.adam_period), tolerance), limit))
+    situation = Situation(
+        members=nodes,
+        period=period,
+        signal_share=SIGNAL_SHARE,
+        progress=progress,
+        is_adam=train.optimizer == "adamw",
+        movement=MOVEMENT_PER_DISTANCE * (GAIN.movement_steps + period) * rate * costs.distance,
+        run_steps=train.samples / train.initial_batch / nodes,
+    )
+    return decide(situation).gain
 
 
 def speedups(
@@ -145,7 +151,7 @@ def speedups(
     )
     return asdict(speedup_with(nodes)) | {
         "seconds_alone": speedup_with(1).seconds,
-        "is_scaled": experiment.train.scaling == "members",
+        "is_scaled": experiment.train.scaling != "none",
         "nodes_that_pay": worthwhile_nodes,
         "by_nodes": [asdict(speedup_with(count)) for count in (2, 4, 8, 16)],
     }

@@ -34,7 +34,7 @@ class Claim(NamedTuple):
     @classmethod
     def of(cls, status: Status) -> Claim:
         samples = 2 ** ((status.data_size - 1) / CODES_PER_DOUBLING) if status.data_size else 0.0
-        return cls(samples, status.samples_per_s, status.shares_data)
+        return cls(samples, status.samples_per_s * status.batch_share, status.shares_data)
 
 
 def size_code(samples: float) -> int:

@@ -108,6 +108,9 @@ class StepsDone:
     sync_s: float = 0.0  # the recent duration of one sync of a user's model with its copy
     data: DataSize = UNKNOWN_SIZE
     gain: float = 1.0  # the factor by which the swarm lets this member raise its learning rate (rule/gain.py)
+    gain_bound: str = ""  # the name of the bound that has decided it
+    signal_share: float | None = None  # of a gradient (rule/signal.py); None if it is not measured
+    loop_batch: int = 0  # the samples in one step of a user's loop; 0 if unknown
     # `samples`, each weighted by what it is worth to the run, from 0 to 1; None if all count in full. Only the increase
     # between two reports of one process matters.
     work: float | None = None
@@ -332,6 +335,9 @@ class SetRateScale:
     weight: float = 1.0  # for this member's share of the data
     top_weight: float = 1.0  # the largest weight of any member
     speed: float = 1.0  # this member's samples per second, divided by the members' mean
+    counts_worth: bool = False  # whether the run advances by what a step is worth, and not by a whole step
+    batch_share: float = 1.0  # this member's batch size, divided by the recipe's; at most 1
+    recipe_steps: float = math.inf  # the run's length, in steps of one machine
 
 
 @dataclass(frozen=True, slots=True)

@@ -230,6 +230,14 @@ class Status:
     metrics: tuple[Metric, ...] = ()  # what a user's loop has measured on its held-out samples (run_state/metrics.py)
     summary: bytes = b""  # the common model's losses on the member's held-out samples (models/calibration.py)
     worth: float = 1.0  # what one of the member's recent samples adds to `swarm_samples`, from 0 to 1
+    # The samples in one step of a user's loop, and in one step of the swarm's recipe; 0 if unknown (rate_scale.py).
+    batch: int = 0
+    recipe_batch: int = 0
+
+    @property
+    def batch_share(self) -> float:
+        """The share of one of the recipe's steps that a step of this member has, 0 to 1."""
+        return min(1.0, self.batch / self.recipe_batch) if self.batch and self.recipe_batch else 1.0
 
     @property
     def ignored_names(self) -> list[str]:
@@ -270,6 +278,7 @@ class Status:
         _require(0 <= self.relayed_links < 2**16, "relayed links are out of range")
         _require(0 <= self.cooldown_from <= COOLDOWN_UNITS, "the beginning of a cooldown is out of range")
         _require(0 <= self.speed < 64 and 0 <= self.data_size < 256, "a speed or a size is out of range")
+        _require(0 <= self.batch < 2**32 and 0 <= self.recipe_batch < 2**32, "a batch size is out of range")
         _require(len(self.scores) <= SCORES_MAX, "too many scores")
         for label, correct, samples in self.scores:
             _require(0 <= label < 2**16 and 0 <= correct <= samples < 2**32, "a score is out of range")

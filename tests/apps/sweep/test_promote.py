@@ -59,7 +59,7 @@ def test_values_change_and_comments_stay(tmp_path: Path) -> None:
         'batch = 64   # "as # usual"',
         "  learning_rate=0.03",
         "momentum = 0.5",
-        'scaling = "members"',
+        'scaling = "recipe"',
     }
     experiment = parse(text, tmp_path / "best.toml")
     assert (experiment.train.batch, experiment.train.momentum, experiment.seed) == (64, 0.5, 3)
