@@ -1,7 +1,7 @@
 """Runs unedited training programs as one process, and under `gossip run` as two live members.
 
-The second member starts when the first has printed its ticket, so it joins late. Both ways make the same total of
-steps, on one thread for each process. `python analysis/run.py programs` stores these figures for RESULTS.md.
+The second member starts when the first has printed its ticket, so it joins late. Both ways follow the same
+recipe, on one thread for each process. `python analysis/run.py programs` stores these figures for RESULTS.md.
 
 A program is a script in this folder that knows nothing of gossip. It works in the current folder, and ends by writing
 result.json, with its "quality", the name of that "metric", and the SHA-256 of the "weights" in its own final file.

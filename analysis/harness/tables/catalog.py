@@ -253,8 +253,8 @@ RECIPES = Benchmark(
     heading="recipe, machines",
     lines={
         f"`{recipe}`, {members}": {"recipe": recipe, "members": members} | ({"method": "alone"} if members == 1 else {})
-        for recipe in ("gpt", "tuned-gpt", "lora", "convnet", "large-batch")
-        for members in (1, 2, 4, 8)
+        for recipe in ("gpt", "tuned-gpt", "small-gpt", "tuned-small-gpt", "lora", "convnet", "large-batch")
+        for members in ((1, 2, 4, 8, 32) if recipe in ("small-gpt", "tuned-small-gpt", "convnet") else (1, 2, 4, 8))
     },
     columns={
         "the recipe": Column({"method": "alone", "members": 1}, quality, "#.4g"),
@@ -284,29 +284,42 @@ NANOGPT = Benchmark(
     columns={"loss": Column({}, "loss", ".3f"), "MB": Column({}, "MB", ",.0f")}
     | {f"seconds at {mbit:,}": Column({}, partial(nanogpt.seconds_on, mbit), ",.0f") for mbit in nanogpt.LINKS_MBIT},
 )
-HARD_CASES: dict[str, Case] = {
-    "as it is": {},
-    "3 times the rate": {"rate_factor": 3},
-    "8 times the rate": {"rate_factor": 8},
-    "0.025 bits": {"condition": "slow-link"},
-    "a latecomer": {"condition": "latecomer"},
-    "a slow member": {"condition": "slow-member"},
-    "non-IID": {"condition": "non-iid"},
+HARD_CONDITIONS = {
+    "0.025 bits": "slow-link",
+    "0.125 bits": "medium-link",
+    "a latecomer": "latecomer",
+    "a slow member": "slow-member",
+    "churn": "churn",
+    "non-IID": "non-iid",
+}
+# Each group of lines begins with one machine, which the others should match.
+HARD_CASES: dict[str, tuple[Case, dict[str, Case]]] = {
+    **{
+        f"`{recipe}`": ({"recipe": recipe}, {label: {"condition": name} for label, name in HARD_CONDITIONS.items()})
+        for recipe in ("small-gpt", "convnet")
+    },
+    "`fine-tuning`": ({"recipe": "fine-tuning"}, {f"{k} members": {"members": k} for k in (2, 4, 8)}),
+    "`small-gpt`, 70 steps": (
+        {"recipe": "small-gpt", "length": 0.035},
+        {f"{k} members": {"members": k} for k in (2, 4, 8)},
+    ),
+    "`small-gpt`, 8 times the rate": (
+        {"recipe": "small-gpt", "rate_factor": 8},
+        {"4 members": {}} | {f"without the {part}": {"off": part} for part in ("signal", "movement", "rise")},
+    ),
 }
 SCALING = Benchmark(
     name="scaling",
     module="harness.tasks.recipes.runner",
-    heading="recipe, case",
+    heading="recipe: case",
     lines={
-        f"`{recipe}`, {label}": {"recipe": recipe, "members": 4} | case
-        for recipe in ("small-gpt", "convnet", "large-batch", "lora")
-        for label, case in HARD_CASES.items()
-        if recipe in ("small-gpt", "convnet") or label in ("as it is", "8 times the rate")
-    }
-    | {"the GAN, two members": {"recipe": "gan"}},
+        f"{group}: {label}": {"method": "gossip", "members": 4} | recipe | case
+        for group, (recipe, cases) in HARD_CASES.items()
+        for label, case in ({"one machine": {"method": "alone", "members": 1}} | cases).items()
+    },
     columns={
-        '`"none"`': Column({"method": "gossip-unscaled"}, quality, "#.4g"),
-        '`"members"`': Column({"method": "gossip"}, quality, "#.4g"),
+        "loss or accuracy": Column({}, quality, "#.4g"),
+        "share of the time": Column({"method": "gossip"}, "time", ".2f", False),
     },
 )
 RESNET = Benchmark(

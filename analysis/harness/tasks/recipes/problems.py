@@ -1,4 +1,4 @@
-"""Defines the models and data of the recipes: a character GPT, LoRA on a pretrained model, and a convnet."""
+"""Defines the models and data of the recipes: a character GPT and its fine-tuning, LoRA, and a convnet."""
 
 from __future__ import annotations
 
@@ -44,6 +44,10 @@ def read_text(name: str) -> str:
     if not path.is_file():
         raise DataError(f"{path}: expected a text there; analysis/README.md says what is needed")
     return path.read_text(encoding="utf-8")
+
+
+def _ascii_codes(text: str) -> Tensor:
+    return torch.frombuffer(bytearray(read_text(text).encode("ascii", "replace")), dtype=torch.uint8)
 
 
 class NextToken:
@@ -113,13 +117,44 @@ class Characters(NextToken):
     """A `Gpt` that learns a text's characters from scratch."""
 
     def __init__(self, text: str, context: int, width: int, layers: int) -> None:
-        codes = torch.frombuffer(bytearray(read_text(text).encode("ascii", "replace")), dtype=torch.uint8)
-        letters, tokens = codes.unique(return_inverse=True)
+        letters, tokens = _ascii_codes(text).unique(return_inverse=True)
         super().__init__(tokens, context, held_out_tokens=40_000)
         self._shape = len(letters), context, width, layers
 
     def new_model(self) -> nn.Module:
         return Gpt(*self._shape)
+
+
+class OneEpoch(NextToken):
+    """A small `Gpt` that has learnt one text, and is fine-tuned on so little of the other that it soon overfits."""
+
+    SEQUENCES = 480
+    CONTEXT = 32
+    PRETRAINING_STEPS = 1000
+
+    def __init__(self, text: str) -> None:
+        super().__init__(_ascii_codes(text).long(), self.CONTEXT, held_out_tokens=40_000)
+        self.train = self.train[:: self.CONTEXT + 1][: self.SEQUENCES]
+        self._order: list[int] = []  # the rest of the epoch, which members divide as they would a DataLoader
+        rng = torch.Generator().manual_seed(0)
+        earlier = NextToken(_ascii_codes("python" if text != "python" else "shakespeare").long(), self.CONTEXT, 1000)
+        with torch.random.fork_rng():
+            torch.manual_seed(0)
+            self._pretrained = Gpt(128, self.CONTEXT, width=64, layers=2)
+        optimizer = torch.optim.AdamW(self._pretrained.parameters(), 2e-3, fused=True)
+        for _ in range(self.PRETRAINING_STEPS):
+            earlier.loss(self._pretrained, 8, rng, (0, 1)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    def new_model(self) -> nn.Module:
+        self._order = []
+        return copy.deepcopy(self._pretrained)
+
+    def loss(self, model: nn.Module, batch: int, rng: torch.Generator, part: tuple[int, int]) -> Tensor:
+        order = self._order or torch.randperm(self.SEQUENCES, generator=rng).tolist()
+        self._order = order[batch:]
+        return self._loss_on(model, self.train[order[:batch]])
 
 
 class PretrainedLora(NextToken):

@@ -1,12 +1,14 @@
-"""Trains a recipe on one machine, with DDP or in a simulated swarm. All make the recipe's steps in total.
+"""Trains a recipe on one machine, with DDP or in a simulated swarm.
 
-Nothing is tuned: each method gets the recipe's learning rate, and changes it only by its own standard rule.
+Nothing is tuned: each method gets the recipe's learning rate, and changes it only by its own standard rule. DDP divides
+the recipe's steps, and gossip counts what each step is worth.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple
 
@@ -16,6 +18,7 @@ from torch import nn
 from gossip.loop.arguments import loop_experiment
 from gossip.mixing.config import PolicyConfig
 from gossip.rule import Rule
+from gossip.rule.config import GAIN, GainConfig
 from gossip.sim.conditions import MBIT, Conditions
 from gossip.sim.tuning import Tuning
 from gossip.sim.user_loops import Score, UserLoop, UserLoops
@@ -23,13 +26,21 @@ from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
 from harness.simulation import mean_bytes_sent, simulate
 from harness.tasks import gan
-from harness.tasks.recipes.problems import Characters, Pictures, PretrainedLora, Problem
+from harness.tasks.recipes.problems import Characters, OneEpoch, Pictures, PretrainedLora, Problem
 
 FAST_LINK = Conditions(upload_bytes_per_s=1000 * MBIT, download_bytes_per_s=1000 * MBIT, delay_s=0.001)
-SLOW_LINK_BITS = 0.025  # per parameter and step
+LINK_BITS = {"slow-link": 0.025, "medium-link": 0.125}  # per parameter and step
 CONTROL_BYTES_PER_S = 1500  # what a member sends besides its exchanges
 SLOWNESS = 4  # of the slow member
-CONDITIONS = ("", "slow-link", "latecomer", "slow-member", "non-iid")
+CHURN = 2.0  # the share of the members that crash in the time that one machine needs
+CONDITIONS = ("", *LINK_BITS, "latecomer", "slow-member", "churn", "non-iid")
+
+# The gain and the worth without one of their parts.
+WITHOUT = {
+    "signal": GainConfig(adam_signal_margin=0.0),  # in the worth, and only with Adam
+    "movement": GainConfig(movement_max=math.inf),
+    "rise": GainConfig(rise_steps=1.0),
+}
 
 
 class Recipe(NamedTuple):
@@ -57,6 +68,8 @@ RECIPES = {
     "convnet": Recipe(Pictures, PICTURES, "sgd", 2000, 32, 0.05, 0.05),
     "large-batch": Recipe(Pictures, PICTURES, "sgd", 320, 256, 0.2, 0.4),
     "small-gpt": NANOGPT._replace(problem=_small_gpt, batch=8, rate=2e-3),  # a stand-in for "gpt" that takes seconds
+    "tuned-small-gpt": NANOGPT._replace(problem=_small_gpt, batch=8, rate=6e-3),
+    "fine-tuning": Recipe(OneEpoch, TEXTS[::-1], "adamw", OneEpoch.SEQUENCES // 4, 4, 3e-3, 0.1),
 }
 
 
@@ -65,9 +78,9 @@ class Run(NamedTuple):
 
     Attributes:
         method: "alone" is one machine that makes its share of the steps. "all-reduce" is DDP with the square-root rule
-            for Adam and the linear rule for SGD. "gossip" scales its rate, and "gossip-unscaled" does not.
+            for Adam and the linear rule for SGD. "gossip" has the default settings, and "gossip-unscaled" no scaling.
         rate_factor: Multiplies the recipe's rate.
-        condition: One of CONDITIONS, for gossip. The latecomer joins when a third of the run is over.
+        condition: One of CONDITIONS, for gossip. The latecomer joins about a third into the run.
         other_data: Whether to train on the recipe's second data set.
         length: Multiplies the recipe's steps.
     """
@@ -79,11 +92,11 @@ class Run(NamedTuple):
     rate_factor: float = 1.0
     condition: str = ""
     other_data: bool = False
-    length: int = 1
+    length: float = 1
 
     @property
     def steps(self) -> int:
-        return self.length * RECIPES[self.recipe].steps
+        return round(self.length * RECIPES[self.recipe].steps)
 
     @property
     def scaling(self) -> str:
@@ -156,39 +169,59 @@ def train_one_process(run: Run) -> dict[str, float]:
     return learner.quality()
 
 
+def _conditions(run: Run, link: Conditions, parameters: int) -> Conditions:
+    step_s = RECIPES[run.recipe].step_s
+    if bits := LINK_BITS.get(run.condition):
+        return Conditions(upload_bytes_per_s=bits / 8 * parameters / step_s + CONTROL_BYTES_PER_S)
+    return replace(link, churn_per_min=60 * CHURN / (run.steps * step_s)) if run.condition == "churn" else link
+
+
 def simulate_swarm(
-    run: Run, rule: Rule, link: Conditions = FAST_LINK, new_learner: Callable[[Run, int], Learner] = Learner
+    run: Run,
+    rule: Rule,
+    link: Conditions = FAST_LINK,
+    new_learner: Callable[[Run, int], Learner] = Learner,
+    gain: GainConfig = GAIN,
 ) -> dict[str, float]:
     """Return the final model's quality, a member's megabytes, and the run's time as a share of one machine's."""
-    learners: dict[int, Learner] = {}
+    finished: dict[int, Learner] = {}
 
     def make_loop(number: int) -> UserLoop:
-        learner = learners[number] = new_learner(run, number)
+        learner = new_learner(run, number)
+
+        def on_end() -> Score:
+            finished[number] = learner
+            return Score(loss=1.0)
+
         hook = partial(hook_steps, learner.model, learner.optimizer, announces=False)
-        return UserLoop(user_model(learner.model, learner.optimizer), hook, learner.step, lambda: Score(loss=1.0))
+        return UserLoop(user_model(learner.model, learner.optimizer), hook, learner.step, on_end)
 
     step_s = RECIPES[run.recipe].step_s
-    tuning = Tuning(policy=PolicyConfig(rule=rule))
+    tuning = Tuning(policy=PolicyConfig(rule=rule, gain=gain))
     loops = UserLoops(make_loop, tuning.policy)
-    slow_link = Conditions(upload_bytes_per_s=SLOW_LINK_BITS / 8 * loops.parameters / step_s + CONTROL_BYTES_PER_S)
     result = simulate(
         loop_experiment(loops.model, run.steps, "recipe", run.scaling),
         loops,
         nodes=run.members,
         seed=run.seed,
-        conditions=slow_link if run.condition == "slow-link" else link,
+        conditions=_conditions(run, link, loops.parameters),
         step_s=step_s,
         tuning=tuning,
         together=True,
-        last_joins_at_s=run.steps * step_s / (run.members - 1) / 3 if run.condition == "latecomer" else None,
+        last_joins_at_s=run.steps * step_s / (run.members - 1) / 2 if run.condition == "latecomer" else None,
     )
     costs = {"MB": mean_bytes_sent(result) / 1e6, "time": result["virtual_s"] / (run.steps * step_s)}
-    return learners[0].quality() | costs
+    return finished[min(finished)].quality() | costs
 
 
-def figures(rule: Rule | None = None, **fields: object) -> dict[str, float]:
-    """Measure one run. `fields` are passed to `Run`. The recipe may also be "gan", which has its own members."""
+def figures(rule: Rule | None = None, off: str = "", **fields: object) -> dict[str, float]:
+    """Measure one run. `fields` are passed to `Run`, and `off` is a key of WITHOUT.
+
+    The recipe may also be "gan", which has its own members.
+    """
     run = Run(**fields)
     if run.recipe == "gan":
         return gan.figures(run.seed, rule, run.scaling)
-    return simulate_swarm(run, rule or Rule()) if run.method.startswith("gossip") else train_one_process(run)
+    if not run.method.startswith("gossip"):
+        return train_one_process(run)
+    return simulate_swarm(run, rule or Rule(), gain=WITHOUT[off] if off else GAIN)
