@@ -45,6 +45,17 @@ def rate_scales(run: gossip.Run) -> list[float]:
 
 
 @pytest.mark.slow
+def test_recipe_gives_one_nodes_accuracy_sooner_from_more_samples(spec: Path) -> None:
+    alone = simulate(spec, "alone", {"data.shards": 1}, nodes=1)
+    swarm = simulate(spec, "swarm", {"train.scaling": "recipe"})
+    assert swarm.result["accuracy_mean"] > alone.result["accuracy_mean"] - 0.01
+    assert swarm.result["virtual_s"] < 0.55 * alone.result["virtual_s"]
+    assert sum(node["samples"] for node in swarm.nodes) > 1.2 * 18_000
+    statuses = [event for event in read_events(swarm.folder / "events.jsonl") if event["event"] == "status"]
+    assert 0 < statuses[-1]["signal_share"] < 0.5 and {"rise", "signal"} & {event["rate_bound"] for event in statuses}
+
+
+@pytest.mark.slow
 def test_rate_scaling_lowers_error_at_equal_samples(spec: Path) -> None:
     plain, scaled = simulate(spec, "plain", {}), simulate(spec, "scaled", SCALED)
     assert set(rate_scales(plain)) == {1.0} and 3 < max(rate_scales(scaled)) <= 6

@@ -152,6 +152,7 @@ def speedups(
     return asdict(speedup_with(nodes)) | {
         "seconds_alone": speedup_with(1).seconds,
         "is_scaled": experiment.train.scaling != "none",
+        "counts_worth": experiment.train.scaling == "recipe",  # the run then finds its own length
         "nodes_that_pay": worthwhile_nodes,
         "by_nodes": [asdict(speedup_with(count)) for count in (2, 4, 8, 16)],
     }
@@ -168,11 +169,12 @@ def speedup_lines(speedup: dict[str, Any], sent_text: str) -> list[str]:
     by_nodes = ", ".join(f"{e['nodes']}: {e['times']:.1f}" for e in speedup["by_nodes"])
     swarm_duration = duration(speedup["seconds"])
     single_duration = duration(speedup["seconds_alone"])
+    samples = "these samples" if speedup["counts_worth"] else f"samples = {speedup['samples']:_}"
     limit = f"beyond {worthwhile_nodes} nodes, one more" if worthwhile_nodes > 1 else "a second node"
     return [
         f"speed-up {speedup['times']:.1f} times: {swarm_duration} instead of {single_duration}",
         "         to the accuracy that one node reaches with the experiment's samples,",
-        f"         with samples = {speedup['samples']:_}; each node sends {sent_text}",
+        f"         with {samples}; each node sends {sent_text}",
         f"         by number of nodes, {by_nodes}",
         f"         {limit} adds less than {MARGINAL_GAIN_MIN:g} to the speed-up",
         *([] if speedup["is_scaled"] else ['         it is higher with scaling = "members" under [train]']),
