@@ -77,7 +77,7 @@ def run_member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
     join_args = learner.model, learner.optimizer, ticket.read_text() if number else ""
     cap = task.bits / 8 * sum(parameter.numel() for parameter in learner.trainable_parameters) / plain_s
     options = {"listen": f"tcp://{ip}:7700", "folder": run, "upload": f"{cap:.0f} B/s" if cap else ""}
-    with gossip.torch.join(*join_args, steps=task.steps * task.members, **options) as swarm:
+    with gossip.torch.join(*join_args, steps=task.steps * task.members, scaling="none", **options) as swarm:
         metrics |= {"join_s": time.monotonic() - start_time, "join_mb": psutil.net_io_counters().bytes_recv / 1e6}
         if number == 0:
             for _ in range(task.lead):

@@ -90,7 +90,9 @@ def pytorch_step_times(step_s: float, seconds: float) -> tuple[float, float, flo
         times = [map(float, path.read_text(encoding="utf-8").split()) for path in folder.glob("*.times")]
         alone_s, live_s = map(statistics.fmean, zip(*times, strict=True))
         options = {"members": MEMBERS, "step_s": alone_s, "together": True, "folder": folder / "simulated"}
-        run = gossip.torch.simulate(make_member, steps=round(MEMBERS * seconds / 3 / alone_s), **options)
+        run = gossip.torch.simulate(
+            make_member, steps=round(MEMBERS * seconds / 3 / alone_s), scaling="none", **options
+        )
         return alone_s, live_s, mean_step_s(run)
 
 

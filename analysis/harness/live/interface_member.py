@@ -59,6 +59,7 @@ class Loop:
         self.labels = np.asarray(data.train_labels[rows], np.int32)
         self.rate = RATES[task.optimizer] * task.rate_share
         self.options = {"steps": task.steps, "listen": "tcp://127.0.0.1:0", "folder": Path(task.folder, "run")}
+        self.options["scaling"] = "none"  # so that all interfaces make the same steps
         self.times: list[float] = []
         self.peak_bytes = 0
         self._began = 0.0

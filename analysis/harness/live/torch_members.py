@@ -22,7 +22,9 @@ from harness.live.processes import wait_until
 
 def join(model: nn.Module, optimizer: Optimizer, ticket: str = "", ip: str = "127.0.0.1", **options: Any) -> Swarm:
     """Call `gossip.torch.join` with these options on a free port. Without the option `steps`, the run never ends."""
-    return gossip.torch.join(model, optimizer, ticket, listen=f"tcp://{ip}:0", **{"steps": 10**9} | options)
+    return gossip.torch.join(
+        model, optimizer, ticket, listen=f"tcp://{ip}:0", **{"steps": 10**9, "scaling": "none"} | options
+    )
 
 
 @contextlib.contextmanager

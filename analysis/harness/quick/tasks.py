@@ -48,7 +48,7 @@ def gan(seed: int, rule: Rule) -> Figures:
 
 
 def recipe(seed: int, rule: Rule, name: str) -> Figures:
-    """Four members with a scaled rate divide the steps of a recipe for one machine."""
+    """Four members follow a recipe for one machine."""
     from harness.tasks.recipes import runner
 
     figures = runner.figures(rule, recipe=name, method="gossip", members=4, seed=seed)

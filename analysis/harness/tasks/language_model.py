@@ -53,7 +53,9 @@ def train_in_swarm(task: Task) -> dict[str, Any]:
     members = [(learner.model, learner.optimizer, learner.step, lambda: 0.0) for learner in (first, *others)]
     with temporary_folder() as folder:
         options = {"members": MEMBERS, "steps": MEMBERS * task.steps, "step_s": STEP_S, "seed": task.seed}
-        run = gossip.torch.simulate(members.__getitem__, together=True, folder=folder, **options, **LINKS)
+        run = gossip.torch.simulate(
+            members.__getitem__, together=True, scaling="none", folder=folder, **options, **LINKS
+        )
     loss = max(first.evaluate(), *(learner.loss() for learner in others))
     return {"loss": loss, "MB": mean_bytes_sent(run.result) / 1e6, "curve": first.curve}
 

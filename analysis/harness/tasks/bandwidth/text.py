@@ -171,6 +171,7 @@ def simulate_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
             member,
             members=setting.members,
             steps=setting.steps * setting.members,
+            scaling="none",
             step_s=setting.step_s,
             seed=setting.seed,
             together=True,

@@ -25,7 +25,6 @@ from gossip.sim.user_loops import Score, UserLoop, UserLoops
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
 from harness.simulation import mean_bytes_sent, simulate
-from harness.tasks import gan
 from harness.tasks.recipes.problems import Characters, OneEpoch, Pictures, PretrainedLora, Problem
 
 FAST_LINK = Conditions(upload_bytes_per_s=1000 * MBIT, download_bytes_per_s=1000 * MBIT, delay_s=0.001)
@@ -78,7 +77,7 @@ class Run(NamedTuple):
 
     Attributes:
         method: "alone" is one machine that makes its share of the steps. "all-reduce" is DDP with the square-root rule
-            for Adam and the linear rule for SGD. "gossip" has the default settings, and "gossip-unscaled" no scaling.
+            for Adam and the linear rule for SGD. "gossip" has the default settings.
         rate_factor: Multiplies the recipe's rate.
         condition: One of CONDITIONS, for gossip. The latecomer joins about a third into the run.
         other_data: Whether to train on the recipe's second data set.
@@ -97,10 +96,6 @@ class Run(NamedTuple):
     @property
     def steps(self) -> int:
         return round(self.length * RECIPES[self.recipe].steps)
-
-    @property
-    def scaling(self) -> str:
-        return "members" if self.method == "gossip" else "none"
 
 
 @cache
@@ -200,7 +195,7 @@ def simulate_swarm(
     tuning = Tuning(policy=PolicyConfig(rule=rule, gain=gain))
     loops = UserLoops(make_loop, tuning.policy)
     result = simulate(
-        loop_experiment(loops.model, run.steps, "recipe", run.scaling),
+        loop_experiment(loops.model, run.steps, "recipe", "members"),
         loops,
         nodes=run.members,
         seed=run.seed,
@@ -215,13 +210,8 @@ def simulate_swarm(
 
 
 def figures(rule: Rule | None = None, off: str = "", **fields: object) -> dict[str, float]:
-    """Measure one run. `fields` are passed to `Run`, and `off` is a key of WITHOUT.
-
-    The recipe may also be "gan", which has its own members.
-    """
+    """Measure one run. `fields` are passed to `Run`, and `off` is a key of WITHOUT."""
     run = Run(**fields)
-    if run.recipe == "gan":
-        return gan.figures(run.seed, rule, run.scaling)
-    if not run.method.startswith("gossip"):
+    if run.method != "gossip":
         return train_one_process(run)
     return simulate_swarm(run, rule or Rule(), gain=WITHOUT[off] if off else GAIN)
