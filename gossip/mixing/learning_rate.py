@@ -12,7 +12,7 @@ from __future__ import annotations
 from gossip.protocol.interface.events import SetRateScale
 from gossip.rule import Controls, State
 from gossip.rule.config import GAIN, GainConfig
-from gossip.rule.gain import Gain, Situation, decide, risen
+from gossip.rule.gain import Gain, Situation, decide, risen, worth_for_length
 from gossip.rule.layout import Floats
 from gossip.rule.movement import Movement
 from gossip.rule.signal import Signal
@@ -67,8 +67,9 @@ class RateFactor:
 
     @property
     def needs_signal(self) -> bool:
-        """Whether the trainer should measure `signal`. In a swarm without scaling, it does not bound the gain."""
-        return self.swarm.is_applied and self.swarm.members > 1
+        """Whether the trainer should measure `signal`. Until it does, a swarm that scales has a gain of 1."""
+        swarm = self.swarm
+        return swarm.is_applied and swarm.members > 1 and worth_for_length(swarm.recipe_steps, self._config) > 1
 
     def on_new_model(self) -> None:
         """Allow for x having changed without steps, and the run having gone on."""

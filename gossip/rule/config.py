@@ -41,9 +41,9 @@ class GainConfig:
     # The gain keeps the movement below this. At 0.1, a transformer whose rate is too high already ends 9 % worse.
     movement_max: float = 0.05
     short_run_steps: float = 60.0  # a run of this many steps on each member may move twice as fast
-    # Each member makes at least so many steps. In fewer, the optimizer's momentum and moments do not settle, and a gain
-    # cannot make up for that: a run of 70 steps ends 5 % worse.
-    steps_min: float = 64.0
+    # A recipe of at most so many steps is not shortened, and the worth of a longer one grows with the square of its
+    # length. The optimizer's moments need time to settle: shortened, a run of 70 steps ends 4 % worse.
+    unshortened_steps: float = 128.0
     non_iid_discount: float = 1.0  # with fully non-IID data, the worth is divided by 1 plus this
 
 

@@ -12,7 +12,7 @@ to reduce each other's noise:
 
     gain  = max(1, min(n, r(n)^2, movement limit, rise))
     worth = min(n, gain, sqrt(gain r(n))) sqrt(r(m) / r(n)) / (1 + heterogeneity^2),
-            but at least 1, and no more than leaves each member `steps_min` steps
+            but at least 1, and no more than `worth_for_length`
 
 AdaScale takes r for both, which wastes time if the recipe's rate is low. A gain above r helps less than in proportion,
 so only its root counts. These powers are empirical.
@@ -73,8 +73,13 @@ def decide(situation: Situation, config: GainConfig = GAIN) -> Gain:
     worth = min(close, gain, math.sqrt(gain * machines)) * math.sqrt(all_machines / machines)
     # Non-IID members undo a part of each other's steps, and Adam divides by gradients that mostly cancel.
     worth /= 1 + config.non_iid_discount * situation.heterogeneity**2
-    worth = min(worth / reserved, situation.recipe_steps / config.steps_min)
+    worth = min(worth / reserved, worth_for_length(situation.recipe_steps, config))
     return Gain(gain, min(situation.members, max(1.0, worth)), bound, reserved)
+
+
+def worth_for_length(recipe_steps: float, config: GainConfig = GAIN) -> float:
+    """Return the largest worth in a recipe of so many steps. At 1 or less, the run cannot be shortened."""
+    return (recipe_steps / config.unshortened_steps) ** 2
 
 
 def risen(rise: float, gain: float, steps: int, progress_made: float, config: GainConfig = GAIN) -> float:

@@ -85,6 +85,13 @@ def test_signal_bounds_the_gain_only_in_a_swarm_that_measures_it() -> None:
     assert (unscaled.policy.rule_state.gain, unscaled.policy.rate.worth()) == (4, 1)
 
 
+@pytest.mark.parametrize(("steps", "is_measured"), [(70, False), (240, True)])
+def test_no_step_is_held_in_a_run_that_is_too_short_to_gain(steps: int, is_measured: bool) -> None:
+    member = Member(4)
+    member.policy.set_rate_scale(SetRateScale(4, is_applied=True, counts_worth=True, recipe_steps=steps))
+    assert member.policy.rate.needs_signal == is_measured
+
+
 @pytest.mark.parametrize(("is_adam", "factor"), [(False, 1 / 16), (True, 1 / 4)])
 def test_smaller_batch_makes_shorter_steps_that_count_less(is_adam: bool, factor: float) -> None:
     member = Member(1, is_adam)

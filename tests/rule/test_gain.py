@@ -27,7 +27,7 @@ NOISY = Situation(members=4, period=1.0, signal_share=0.0)
         ({"heterogeneity": 1.0}, Gain(4, 2, "members")),
         ({"top_weight": 2.0}, Gain(4, 2, "members", reserved=2)),
         ({"top_weight": 2.0, "signal_share": 1.0}, Gain(2, 1, "signal", reserved=2)),
-        ({"recipe_steps": 128}, Gain(4, 2, "members")),
+        ({"recipe_steps": 192}, Gain(4, 2.25, "members")),
         ({"is_adam": True}, Gain(8, 4, "members")),
         ({"is_adam": True, "progress": 1.0}, Gain(4, 4, "members")),
     ],
