@@ -433,6 +433,7 @@ class Node:
         return [*effects, *self.lifecycle.apply_commands(now), *self.membership.broadcast_updates(self.links.up)]
 
     def _on_steps_done(self, event: ev.StepsDone, now: float) -> list[ev.Effect]:
+        self.progress.work_factor = self.rate_scale.work_factor(self.progress.speed.training)
         effects = self.lifecycle.on_steps_done(event, now)
         if self.phase != Phase.TRAINING:
             return effects

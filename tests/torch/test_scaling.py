@@ -85,6 +85,19 @@ def test_swarm_moves_as_far_as_one_machine_and_sooner_if_gradients_are_noisy(
     assert time_shares[0] < swarm_s / alone_s < time_shares[1]
 
 
+def test_first_steps_of_many_members_do_not_count_in_full(tmp_path: Path) -> None:
+    """A trainer hears of the other members only after its first report."""
+    steps = []
+
+    def make_member(number: int) -> Any:
+        model = torch.nn.Linear(64, 16)
+        optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
+        return model, optimizer, lambda progress: steps.append(optimizer.step()), lambda: 0.0
+
+    gossip_torch.simulate(make_member, members=8, steps=40, step_s=0.1, together=True, folder=tmp_path)
+    assert len(steps) == pytest.approx(8 * 40, rel=0.08)
+
+
 def test_loop_without_an_optimizer_is_measured_once_it_reads_the_factor(tmp_path: Path) -> None:
     models = [torch.nn.Linear(32, 32, bias=False) for _ in range(2)]
     options = {"listen": "tcp://127.0.0.1:0", "steps": 10**9}

@@ -70,6 +70,13 @@ class RateScale:
         self._sent, self._has_sent = swarm, True
         return effects
 
+    def work_factor(self, training: int) -> float:
+        """Returns the factor on the work of a trainer that has not heard of all `training` members yet.
+
+        It takes its first steps for those of a lone machine. In a large swarm, these would add up to a whole warm-up.
+        """
+        return self._sent.members / max(training, self._sent.members) if self._sent.counts_worth else 1.0
+
     def _recipe_batch(self, own: int, peers: Sequence[Status]) -> int:
         """Returns the founder's batch size, which the others remember; 0 while it is unknown."""
         claimed = [peer.recipe_batch for peer in peers if peer.recipe_batch]

@@ -60,6 +60,7 @@ class RunProgress:
         self._seen_before_begin = (0.0, 0.0)  # the peers' progress, which is shown until this node has a model
         self._stopping = Stopping(membership, target_accuracy, plateau)
         self.early_stopper = EarlyStopping(membership, early_stop_after_s)
+        self.work_factor = 1.0  # corrects the work in the next report; see `RateScale.work_factor`
         self._evaluations = 0  # number of evaluations that have become due so far
         self._end_reason = ""
         self._has_stopped = False
@@ -177,7 +178,7 @@ class RunProgress:
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0, work: float | None = None) -> None:
         """Records our trainer's totals, as in `StepsDone`, and the number of samples per step."""
         own = self.speed.own
-        self.model.on_work(own.on_report(own_samples, work, step_samples, now))
+        self.model.on_work(own.on_report(own_samples, work, step_samples, now, self.work_factor))
         self.advance(now, force=own.has_long_steps or not self.speed.work_per_s)
         self.on_model_progress(now)
 

@@ -36,12 +36,15 @@ class Speed:
         self._report_interval_s = 0.0
         self._reports = deque([(now, samples)])
 
-    def on_report(self, samples: int, work: float | None, step_samples: float, now: float) -> float:
-        """Records the trainer's totals, as in `StepsDone`, and returns the work since its last report."""
+    def on_report(
+        self, samples: int, work: float | None, step_samples: float, now: float, factor: float = 1.0
+    ) -> float:
+        """Records the trainer's totals, as in `StepsDone`, and returns its new work, times `factor`."""
         new_samples = max(0, samples - self.samples)
         # The total may begin at any value, but a sample is never worth more than 1.
         new_work = new_samples if work is None else min(new_samples, max(0.0, work - self._work))
-        self._work = work or 0.0
+        new_work *= factor
+        self._work = self._work + new_samples if work is None else work
         if new_samples:
             self.worth = new_work / new_samples
             self.step_samples = step_samples
