@@ -61,7 +61,8 @@ def by_case() -> Figure:
         labels = ["one machine", *cases]
         cells = [cell_values(SCALING, f"{group}: {label}", "loss or accuracy") for label in labels]
         _draw(panel, cells, 0.0, "o", group)
-        panel.axhline(statistics.median(cells[0]), color="grey", linewidth=0.7)
+        if cells[0]:
+            panel.axhline(statistics.median(cells[0]), color="grey", linewidth=0.7)
         panel.set_xticks(range(len(labels)), labels, rotation=45, ha="right", rotation_mode="anchor")
         panel.set(title=group.replace("`", ""), ylabel=_unit(recipe["recipe"]), xlim=(-0.5, len(labels) - 0.5))
     return figure
