@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GainConfig:
-    """`python analysis/run.py scaling` turns the signal, the movement limit and the rise off, one at a time."""
+    """`python analysis/run.py recipes scaling` shows what these numbers reach."""
 
     # -- The measurement ---------------------------------------------------------------------------------
     sampled_values: int = 8192  # of each gradient; the cosine's sampling error is then about 0.01

@@ -253,8 +253,8 @@ RECIPES = Benchmark(
     heading="recipe, machines",
     lines={
         f"`{recipe}`, {members}": {"recipe": recipe, "members": members} | ({"method": "alone"} if members == 1 else {})
-        for recipe in ("gpt", "tuned-gpt", "small-gpt", "tuned-small-gpt", "lora", "convnet", "large-batch")
-        for members in ((1, 2, 4, 8, 32) if recipe in ("small-gpt", "tuned-small-gpt", "convnet") else (1, 2, 4, 8))
+        for recipe in ("gpt", "tuned-gpt", "tuned-small-gpt", "lora", "convnet", "large-batch")
+        for members in ((1, 8) if recipe == "tuned-small-gpt" else (1, 2, 4, 8))
     },
     columns={
         "the recipe": Column({"method": "alone", "members": 1}, quality, "#.4g"),
@@ -290,22 +290,18 @@ HARD_CONDITIONS = {
     "a latecomer": "latecomer",
     "a slow member": "slow-member",
     "churn": "churn",
-    "non-IID": "non-iid",
 }
 # Each group of lines begins with one machine, which the others should match.
 HARD_CASES: dict[str, tuple[Case, dict[str, Case]]] = {
-    **{
-        f"`{recipe}`": ({"recipe": recipe}, {label: {"condition": name} for label, name in HARD_CONDITIONS.items()})
-        for recipe in ("small-gpt", "convnet")
-    },
+    "`small-gpt`": ({"recipe": "small-gpt"}, {label: {"condition": name} for label, name in HARD_CONDITIONS.items()}),
+    "`convnet`": (
+        {"recipe": "convnet"},
+        {"0.025 bits": {"condition": "slow-link"}, "non-IID": {"condition": "non-iid"}},
+    ),
     "`fine-tuning`": ({"recipe": "fine-tuning"}, {f"{k} members": {"members": k} for k in (2, 4, 8)}),
     "`small-gpt`, 70 steps": (
         {"recipe": "small-gpt", "length": 0.035},
         {f"{k} members": {"members": k} for k in (2, 4, 8)},
-    ),
-    "`small-gpt`, 8 times the rate": (
-        {"recipe": "small-gpt", "rate_factor": 8},
-        {"4 members": {}} | {f"without the {part}": {"off": part} for part in ("signal", "movement", "rise")},
     ),
 }
 SCALING = Benchmark(

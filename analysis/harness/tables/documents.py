@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from harness.cli import markdown_table
 from harness.tables import frontier_plot, nanogpt, rows
-from harness.tables.benchmark import Benchmark
+from harness.tables.benchmark import Benchmark, is_current
 from harness.tables.catalog import BENCHMARKS, BYTES, NANOGPT, PROGRAMS, RACE, RACE_METHODS, RACE_SCENARIOS
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 DOCUMENTS = (rows.CHECKOUT / "README.md", rows.CHECKOUT / "analysis" / "RESULTS.md")
 NOT_REACHED = "not reached"  # stands for the infinite cost of a run that missed its target
+OUTDATED = "†"  # marks a cell of an older version than others in its table
 OPEN_LINES_MAX = 12  # a longer table is folded, and its section has a picture
 # Matches a generated section of a document, and captures its opening marker, its name and its closing marker.
 BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -50,6 +51,18 @@ def cell(benchmark: Benchmark, line: str, column: str) -> str:
     return format_median(cell_values(benchmark, line, column), definition.spec, definition.has_range)
 
 
+def is_outdated(benchmark: Benchmark, line: str, column: str) -> bool:
+    """Return whether a cell measures an older version of gossip than other cells of its table do."""
+    stored_rows = [row for row in rows.read(benchmark.name) if not row.rival_revision]
+    runs = benchmark.reported_rows(benchmark.case(line, column), stored_rows)
+    return bool(runs) and not any(map(is_current, runs)) and any(map(is_current, stored_rows))
+
+
+def _marked_cell(benchmark: Benchmark, line: str, column: str) -> str:
+    text = cell(benchmark, line, column)
+    return f"{text} {OUTDATED}" if text and is_outdated(benchmark, line, column) else text
+
+
 def _join_words(words: Iterable[str]) -> str:
     """Join the distinct words as in "a, b and c"."""
     *others, last = sorted(set(words))
@@ -71,7 +84,9 @@ def _versions(reported_rows: Sequence[rows.Row]) -> str:
 def table(benchmark: Benchmark) -> str:
     """Return the benchmark's Markdown table, followed by the command, version, seeds and machine that produced it."""
     reported_rows = [row for row in rows.read(benchmark.name) if row.seed in benchmark.seeds]  # without tuning runs
-    lines = [[line, *(cell(benchmark, line, column) for column in benchmark.columns)] for line in benchmark.lines]
+    lines = [
+        [line, *(_marked_cell(benchmark, line, column) for column in benchmark.columns)] for line in benchmark.lines
+    ]
     origin = "not measured yet."
     if reported_rows:
         kinds = _join_words(row.kind for row in reported_rows)

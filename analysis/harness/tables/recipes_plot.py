@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from harness.plots import new_figure
 from harness.tables.benchmark import Benchmark
 from harness.tables.catalog import HARD_CASES, RECIPES, SCALING
-from harness.tables.documents import cell_values
+from harness.tables.documents import cell_values, is_outdated
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -43,10 +43,13 @@ def _unit(recipe: str) -> str:
 def by_machines() -> Figure:
     """Draw the quality that gossip and DDP reach, against the number of machines."""
     recipes = _lines_by_recipe(RECIPES)
-    figure, panels = new_figure(len(recipes), width=15.0, height=3.0)
+    figure, panels = new_figure(len(recipes), width=13.0, height=3.0)
     for panel, (recipe, (alone, *lines)) in zip(panels, recipes.items(), strict=True):
         for offset, column in (-0.03, "gossip"), (0.03, "DDP"):
-            cells = [cell_values(RECIPES, alone, "the recipe"), *(cell_values(RECIPES, line, column) for line in lines)]
+            cells = [cell_values(RECIPES, alone, "the recipe")]
+            cells += [
+                [] if is_outdated(RECIPES, line, column) else cell_values(RECIPES, line, column) for line in lines
+            ]
             _draw(panel, cells, offset, "o-", column)
         panel.set_xticks(range(1 + len(lines)), [str(RECIPES.lines[line]["members"]) for line in (alone, *lines)])
         panel.set(title=recipe, ylabel=_unit(recipe), xlabel="machines")
@@ -61,8 +64,7 @@ def by_case() -> Figure:
         labels = ["one machine", *cases]
         cells = [cell_values(SCALING, f"{group}: {label}", "loss or accuracy") for label in labels]
         _draw(panel, cells, 0.0, "o", group)
-        if cells[0]:
-            panel.axhline(statistics.median(cells[0]), color="grey", linewidth=0.7)
+        panel.axhline(statistics.median(cells[0]), color="grey", linewidth=0.7)
         panel.set_xticks(range(len(labels)), labels, rotation=45, ha="right", rotation_mode="anchor")
         panel.set(title=group.replace("`", ""), ylabel=_unit(recipe["recipe"]), xlim=(-0.5, len(labels) - 0.5))
     return figure

@@ -18,7 +18,6 @@ from torch import nn
 from gossip.loop.arguments import loop_experiment
 from gossip.mixing.config import PolicyConfig
 from gossip.rule import Rule
-from gossip.rule.config import GAIN, GainConfig
 from gossip.sim.conditions import MBIT, Conditions
 from gossip.sim.tuning import Tuning
 from gossip.sim.user_loops import Score, UserLoop, UserLoops
@@ -33,13 +32,6 @@ CONTROL_BYTES_PER_S = 1500  # what a member sends besides its exchanges
 SLOWNESS = 4  # of the slow member
 CHURN = 2.0  # the share of the members that crash in the time that one machine needs
 CONDITIONS = ("", *LINK_BITS, "latecomer", "slow-member", "churn", "non-iid")
-
-# The gain and the worth without one of their parts.
-WITHOUT = {
-    "signal": GainConfig(adam_signal_margin=0.0),  # in the worth, and only with Adam
-    "movement": GainConfig(movement_max=math.inf),
-    "rise": GainConfig(rise_steps=1.0),
-}
 
 
 class Recipe(NamedTuple):
@@ -176,7 +168,6 @@ def simulate_swarm(
     rule: Rule,
     link: Conditions = FAST_LINK,
     new_learner: Callable[[Run, int], Learner] = Learner,
-    gain: GainConfig = GAIN,
 ) -> dict[str, float]:
     """Return the final model's quality, a member's megabytes, and the run's time as a share of one machine's."""
     finished: dict[int, Learner] = {}
@@ -192,7 +183,7 @@ def simulate_swarm(
         return UserLoop(user_model(learner.model, learner.optimizer), hook, learner.step, on_end)
 
     step_s = RECIPES[run.recipe].step_s
-    tuning = Tuning(policy=PolicyConfig(rule=rule, gain=gain))
+    tuning = Tuning(policy=PolicyConfig(rule=rule))
     loops = UserLoops(make_loop, tuning.policy)
     result = simulate(
         loop_experiment(loops.model, run.steps, "recipe", "members"),
@@ -209,9 +200,9 @@ def simulate_swarm(
     return finished[min(finished)].quality() | costs
 
 
-def figures(rule: Rule | None = None, off: str = "", **fields: object) -> dict[str, float]:
-    """Measure one run. `fields` are passed to `Run`, and `off` is a key of WITHOUT."""
+def figures(rule: Rule | None = None, **fields: object) -> dict[str, float]:
+    """Measure one run. `fields` are passed to `Run`."""
     run = Run(**fields)
     if run.method != "gossip":
         return train_one_process(run)
-    return simulate_swarm(run, rule or Rule(), gain=WITHOUT[off] if off else GAIN)
+    return simulate_swarm(run, rule or Rule())
