@@ -73,7 +73,7 @@ def test_sweep_finds_the_best_rate_and_lists_a_diverged_trial(start: Start, tmp_
     promoted = start("sweep", "promote", "trials", "best.toml", name="promote")
     assert promoted.wait(30) == 0, promoted.diagnostics()
     best = load(tmp_path / "best.toml")
-    assert best.train.learning_rate == 0.05 and best.data.sample == "" and best.train.scaling == "members"
+    assert best.train.learning_rate == 0.05 and best.data.sample == "" and best.train.scaling == "recipe"
     second_promotion = start("sweep", "promote", "trials", "best.toml", name="twice")
     assert second_promotion.wait(30) == 1 and "exists already" in second_promotion.err.read_text()
 
