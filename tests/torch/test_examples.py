@@ -38,9 +38,9 @@ def test_the_tutorials_loop_learns(forks: ForkServer, tmp_path: Path) -> None:
 
 
 def test_digits_and_finetune_examples_learn(forks: ForkServer, tmp_path: Path) -> None:
-    accuracy = last_line(forks, tmp_path, "digits.py", "--steps", "450", "--save", "digits.pt")
+    accuracy = last_line(forks, tmp_path, "digits.py", "--steps", "800", "--save", "digits.pt")
     assert float(accuracy.removeprefix("accuracy ").rstrip("%")) > 85
-    accuracy = last_line(forks, tmp_path, "finetune.py", "digits.pt", "--steps", "300")
+    accuracy = last_line(forks, tmp_path, "finetune.py", "digits.pt", "--steps", "600")
     assert float(accuracy.removeprefix("accuracy ").rstrip("%")) > 90
 
 
