@@ -17,7 +17,7 @@ from gossip.data.store import load_dataset
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--join", metavar="TICKET", default="")
-parser.add_argument("--steps", type=int, default=2_000, help="total steps of all machines")
+parser.add_argument("--steps", type=int, default=2_000, help="steps that one machine would make")
 parser.add_argument("--listen", default="tcp://0.0.0.0:0")
 parser.add_argument("--seed", type=int, help="of the batches; give each machine another")
 args = parser.parse_args()

@@ -40,7 +40,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--join", metavar="TICKET", default="")
     parser.add_argument("--recipe", default="glyphs", help="a built-in data set; glyphs are synthetic digits")
-    parser.add_argument("--steps", type=int, default=8_000, help="total steps of all machines")
+    parser.add_argument("--steps", type=int, default=8_000, help="steps that one machine would make")
     parser.add_argument("--save", metavar="FILE", help="where to write the trained parameters")
     args = parser.parse_args()
     train, test = load_datasets(args.recipe)

@@ -20,7 +20,7 @@ parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("model", help="a file written by digits.py --save")
 parser.add_argument("--join", metavar="TICKET", default="")
 parser.add_argument("--recipe", default="glyphs")
-parser.add_argument("--steps", type=int, default=2_000, help="total steps of all machines")
+parser.add_argument("--steps", type=int, default=2_000, help="steps that one machine would make")
 args = parser.parse_args()
 
 train, test = load_datasets(args.recipe)

@@ -28,7 +28,7 @@ parser.add_argument("text", type=Path, nargs="+", help="text files, or folders w
 parser.add_argument("--join", metavar="TICKET", default="")
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M", help="from the Hugging Face Hub, or a folder")
 parser.add_argument("--full", action="store_true", help="train all weights, and not LoRA matrices")
-parser.add_argument("--steps", type=int, default=200, help="total steps of all machines")
+parser.add_argument("--steps", type=int, default=200, help="steps that one machine would make")
 parser.add_argument("--rate", type=float, help="learning rate for one machine: 5e-4, or 5e-5 with --full")
 parser.add_argument("--batch", type=int, default=4, help=f"samples of {TOKENS} tokens in a step")
 parser.add_argument("--save", metavar="FOLDER", type=Path, help="by default, `model` in this run's folder")

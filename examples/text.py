@@ -54,7 +54,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("text", type=Path)
     parser.add_argument("--join", metavar="TICKET", default="")
-    parser.add_argument("--steps", type=int, default=4_000, help="total steps of all machines")
+    parser.add_argument("--steps", type=int, default=4_000, help="steps that one machine would make")
     args = parser.parse_args()
     data = TextWindows(args.text)
     model = CharTransformer()
