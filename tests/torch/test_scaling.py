@@ -115,7 +115,8 @@ def test_loop_without_an_optimizer_is_measured_once_it_reads_the_factor(tmp_path
                 swarm.model.weight.data -= RATE * factor * swarm.model.weight.grad
                 swarm.step()
             time.sleep(0.002)
-        assert 0 in factors and first._trainer.policy.rate.worth() == 0.5
+        assert 0 in factors
+        assert second._trainer.policy.rate.signal.share < first._trainer.policy.rate.signal.share == 1
 
 
 def test_gradients_are_sampled_before_the_step_overwrites_them_and_after_its_closure() -> None:
