@@ -214,6 +214,9 @@ class ModelProgress:
         if claim <= self._value + self._tolerance:
             return False
         self._value = claim
+        # Earlier offers claimed the old number. A late answer to one would add the distance a second time.
+        self._offers.clear()
+        self._open = None
         self._follow_value(now)
         return True
 
