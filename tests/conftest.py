@@ -57,8 +57,9 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["HF_HUB_OFFLINE"] = "1"
     # Stop nodes from keeping the developer's machine awake. The tests of that feature enable it, with a fake desktop.
     os.environ["GOSSIP_KEEP_AWAKE"] = "0"
-    # The tests run in parallel already, and OpenBLAS's idle threads spin, in every process that imports NumPy.
-    os.environ["OPENBLAS_NUM_THREADS"] = "1"
+    # The tests run in parallel already, and these libraries' idle threads spin.
+    for name in ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "TF_NUM_INTRAOP_THREADS", "TF_NUM_INTEROP_THREADS"):
+        os.environ[name] = "1"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
