@@ -84,6 +84,16 @@ def test_answer_moves_us_at_most_halfway_to_its_claim() -> None:
     assert a.confirmed == START + 50
 
 
+def test_answer_to_an_offer_from_before_catching_up_adds_nothing() -> None:
+    """That offer claimed the old number, so its answer would add half of the distance again."""
+    a = member(A, B)
+    offer = sent(a.offer_if_due([B], 0.0))
+    ahead = START + 30 * PER_S
+    a.on_offer(B, ProgressOffer(1, ahead), 30.0)
+    a.on_answer(B, ProgressAnswer(offer.number, ahead, moved=(START - ahead) / 2, is_accepted=True), 30.0)
+    assert a.confirmed == sent(a.offer_if_due([B], 31.0)).value == ahead
+
+
 def test_member_that_has_slept_adopts_what_its_peer_can_have_done_meanwhile() -> None:
     a = member(A, B)
     claim = ProgressOffer(1, START + 30 * PER_S)
