@@ -2,8 +2,8 @@
 
     python examples/digits.py [--join TICKET] [--recipe mnist] [--steps 8000] [--save digits.pt]
 
-The ticket is a secret text that lets other machines join this group of machines (the swarm). With 8,000 steps in total,
-two processes reach 98 to 99 % accuracy on synthetic digits.
+The ticket is a secret text that lets other machines join this group of machines (the swarm). Its 8,000 steps
+reach 98 to 99 % accuracy on synthetic digits.
 """
 
 import argparse

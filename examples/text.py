@@ -2,9 +2,9 @@
 
     python examples/text.py book.txt [--join TICKET] [--steps 4000]
 
-Every machine reads its own file, or its own part of the same one. On a million characters, two processes with 4,000
-steps in total reach a loss of about 1.9. Predicting from character frequencies alone gives 3.3. The script prints a
-ticket, the secret text with which other machines join.
+Every machine reads its own file, or its own part of the same one. On a million characters, 4,000 steps reach a loss
+of about 1.9. Predicting from character frequencies alone gives 3.3. The script prints a ticket, the secret text with
+which other machines join.
 """
 
 import argparse

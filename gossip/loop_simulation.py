@@ -35,7 +35,7 @@ def simulate_loops(
     if not callable(make_member):
         raise SpecError(f"make_member={make_member!r:.60}: expected a function that takes a member's number")
     if isinstance(steps, bool) or not isinstance(steps, int) or steps < 1:
-        raise SpecError(f"steps={steps!r}: expected the optimizer steps of all members together, such as 10_000")
+        raise SpecError(f"steps={steps!r}: expected the optimizer steps that one machine would make, such as 10_000")
     if step_s is None:
         raise SpecError("step_s=None: expected the seconds that a step takes, such as 0.2")
     check_scaling(scaling)

@@ -76,7 +76,7 @@ class LoopMember(JoinedModel):
         Args:
             model: The model to exchange.
             options: The node's options, including the ticket.
-            steps: The total steps of a new swarm.
+            steps: The length of a new swarm's run; see `total_steps`.
             name: The name of a new swarm.
             previous_member: The state with which this same model object last left a swarm.
             scaling: How a new swarm scales the learning rate.

@@ -124,7 +124,7 @@ class BackgroundNode:
         self.failure: BaseException | None = None  # the error that ended the node, if any
         self._progress_at_step = 0.0, trainer.steps, 1.0  # and what a further step is worth
         self.downloaded_share = 0.0  # the fraction of the swarm's model that has been downloaded
-        self.total_steps = 0  # the run's length, in steps of all members together
+        self.total_steps = 0  # the run's length, in one machine's steps, or without scaling in all members'
         self.members: tuple[bytes, ...] = ()  # keys of the training members, including this one
         self.cut_off_from = 0  # the number of members that are unreachable because no link is left
         self.is_left_alone = False  # all other members have left a run that is not over

@@ -1,7 +1,7 @@
 """Aligns a Lightning trainer's epochs with the swarm's progress, for validation, callbacks and user code.
 
-The members of a swarm share the run's steps: with four members, each makes about a quarter of every epoch. So a member
-ends its epoch early once all members together have made an epoch's steps, and skips the epochs that it has missed.
+The members of a swarm share the run's steps: each makes only a part of every epoch. So a member ends its epoch early
+once the run has advanced by an epoch's steps, and skips the epochs that it has missed.
 Epochs are ended early only for shuffled data, because the last samples of unshuffled data would never be read.
 """
 

@@ -69,8 +69,8 @@ class Membership(TrainerMembership[Swarm]):
             )
         elif is_joiner and 2 * total < planned_steps < math.inf:
             warnings.warn(
-                f"this trainer plans {planned_steps:,} steps on its own data, but the run ends after {total:,} steps "
-                "of all members together; pass a larger value as steps= to the first member's callback",
+                f"this trainer plans {planned_steps:,} steps on its own data, but the run ends after {total:,} steps; "
+                "pass a larger value as steps= to the first member's callback",
                 stacklevel=2,
             )
 

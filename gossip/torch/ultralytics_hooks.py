@@ -1,7 +1,7 @@
 """Makes a trainer of ultralytics (YOLO) a member of a swarm, through its callbacks. Does not import ultralytics.
 
 That trainer derives its learning rate, warm-up and augmentation from its epoch. So its epochs are made the swarm's: it
-starts in the epoch that the swarm has reached, and an epoch ends once all members together have made its steps.
+starts in the epoch that the swarm has reached, and an epoch ends once the run has advanced by its steps.
 
 A step of the swarm is one fully accumulated batch (`nbs` images). The optimizer steps more often during the warm-up, so
 its own steps would not be proportional to the epochs.

@@ -1,7 +1,6 @@
 """Tests that Lightning's training features keep working with the gossip callback. Skipped without Lightning.
 
-The members share the run's steps, so the callback advances each trainer's epochs and schedules according to the steps
-of all members together.
+The members share the run's steps, so the callback advances each trainer's epochs and schedules with the run.
 """
 
 from __future__ import annotations
