@@ -33,7 +33,7 @@ class GainConfig:
     # 3/2 its linear rule. Adam's power falls from that to 1, so that a run ends with no more noise than the recipe.
     adam_extra_power: float = 0.5
     drift_period: float = 160.0  # steps; members that take so long to average the model cannot raise their rates
-    noise_period: float = 1000.0  # and from this period on, they no longer reduce each other's noise either
+    noise_period: float = 800.0  # and from this period on, they no longer reduce each other's noise either
     # The gain grows e-fold in so many steps, or in this share of a run that is shorter. A high rate does lasting harm
     # in the first steps, and a slower rise costs time.
     rise_steps: float = 200.0

@@ -21,7 +21,7 @@ NOISY = Situation(members=4, period=1.0, signal_share=0.0)
         ({"signal_share": 1.0}, Gain(1, 1, "signal")),
         ({"signal_share": 5 / 9}, Gain(2.25, 1.5**1.5, "signal")),
         ({"period": math.inf}, Gain(1, 1, "exchanges")),
-        ({"period": 250.0}, Gain(1, math.sqrt(2), "exchanges")),
+        ({"period": 200.0}, Gain(1, math.sqrt(2), "exchanges")),
         ({"movement": 0.025}, Gain(2, 2, "movement")),
         ({"rise": 1.5}, Gain(1.5, 1.5, "rise")),
         ({"heterogeneity": 1.0}, Gain(4, 2, "members")),
