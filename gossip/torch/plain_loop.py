@@ -22,6 +22,7 @@ from torch import nn
 from gossip.errors import SpecError
 from gossip.loop.counter import next_count
 from gossip.loop.joined_model import JoinedModel
+from gossip.torch.batch_size import BatchSizeWatch
 from gossip.torch.batch_source import Batches, BatchSource
 from gossip.torch.pickling import UnsavedHook
 from gossip.torch.schedules import Rewind, advance_schedule, schedule_position, unwrap_schedule
@@ -33,10 +34,13 @@ class PlainLoop:
     """The methods that `Swarm` and `Ranks` offer to a loop of the user's own."""
 
     _loop: Loop | None = None
+    _batch_size_watch: BatchSizeWatch | None = None
     _is_entered = False
     _may_resume_by_count = True
+    _batch: int  # the samples in a step; 0 while they are unknown
     _notify: Callable[[str], None]
     _on_plain_loop: Callable[[], None]
+    on_batch_size: Callable[[int], None]
 
     def __enter__(self) -> Any:
         self._is_entered = True
@@ -100,7 +104,14 @@ class PlainLoop:
         for _ in self.range(1):
             yield from self._loop.batches(loader)
 
+    def _infer_batch_size(self, model: nn.Module, hooks: ExitStack) -> None:
+        """Take the batch size from the model's inputs, unless a trainer or `batches` states it first."""
+        self._batch_size_watch = BatchSizeWatch(model)
+        hooks.callback(self._batch_size_watch.close)
+
     def _step_in_loop(self, count_step: Callable[[], None]) -> None:
+        if self._batch_size_watch is not None and (size := self._batch_size_watch.on_step()) and not self._batch:
+            self.on_batch_size(size)
         if self._loop is None or self._loop.has_ended:
             count_step()
         else:

@@ -99,6 +99,9 @@ class Ranks(PlainLoop, SavedByReference):
         member = self._member
         pairs = None if member is None else lambda: member._sync.pairs
         self._hooks = hook_steps(model, optimizer, self._step_controls, on_step, pairs, renormalise, self.is_first)
+        self._batch = 0
+        if counts_steps:
+            self._infer_batch_size(model, self._hooks)
         self._become_newest()
 
     def _step_controls(self) -> tuple[float, float]:
@@ -204,6 +207,7 @@ class Ranks(PlainLoop, SavedByReference):
 
     def on_batch_size(self, samples: int) -> None:
         """Record the samples that each rank has in one optimizer step."""
+        self._batch = samples
         if self._member is not None:
             self._member.on_batch_size(samples * self._world_size)
 

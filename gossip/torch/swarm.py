@@ -227,6 +227,8 @@ class Swarm(PlainLoop, LoopMember, SavedByReference):
             self._hooks = ExitStack()
             if not is_rank:
                 self._hooks = hook_steps(model, optimizer, controls, on_step, lambda: self._sync.pairs, renormalise)
+                if counts_steps:
+                    self._infer_batch_size(model, self._hooks)
             self._hooks.enter_context(privacy_hooks)
             self._hooks.enter_context(add_progress_to_state_dicts(optimizers[0], self.saved))
             if not isinstance(model, jit.ScriptModule):  # TorchScript modules do not support hooks

@@ -185,10 +185,15 @@ def test_one_epoch_needs_no_range(tmp_path: Path) -> None:
     assert swarm.is_over and swarm.saved() is None
 
 
-def test_batches_are_compared_with_those_of_the_first_member(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_loader", [True, False])
+def test_batches_are_compared_with_those_of_the_first_member(has_loader: bool, tmp_path: Path) -> None:
+    """A loader's size counts, whatever the model's inputs are. Without one, these count."""
+
     def train(swarm: Any, batch_size: int) -> Iterator[float]:
-        for _ in swarm.batches(torch.utils.data.DataLoader(range(48_000), batch_size)):
-            small_loop.step(swarm.model, swarm.optimizer)
+        loader = torch.utils.data.DataLoader(range(48_000), batch_size)
+        for _ in swarm.batches(loader) if has_loader else swarm.range(3_000):
+            swarm.model(small_loop.X if has_loader else small_loop.X[:batch_size]).square().mean().backward()
+            swarm.optimizer.step()
             time.sleep(0.01)
             yield swarm._trainer.policy.rate.swarm.batch_share
 
@@ -198,10 +203,8 @@ def test_batches_are_compared_with_those_of_the_first_member(tmp_path: Path) -> 
         closing(train(first, 16)) as first_shares,
         closing(train(second, 2)) as second_shares,
     ):
-        assert next(shares for shares in zip(first_shares, second_shares, strict=False) if min(shares) < 1) == (
-            1,
-            1 / 8,
-        )
+        pairs = zip(first_shares, second_shares, strict=False)
+        assert next(shares for shares in pairs if min(shares) < 1) == (1, 1 / 8)
 
 
 def test_mistakes_get_one_message(tmp_path: Path) -> None:
