@@ -106,7 +106,7 @@ class RateFactor:
             run_steps=state.run_steps,
             recipe_steps=swarm.recipe_steps,
             speed=swarm.speed,
-            heterogeneity=controls.heterogeneity,
+            heterogeneity=controls.heterogeneity if swarm.counts_worth else 0.0,
             top_weight=max(1.0, swarm.top_weight) if swarm.counts_worth else 1.0,
             rise=self.rise,
         )

@@ -14,6 +14,8 @@ to reduce each other's noise:
     worth = min(n, gain, sqrt(gain r(n))) sqrt(r(m) / r(n)) / (1 + heterogeneity^2),
             but at least 1, and no more than `worth_for_length`
 
+With Adam, the gain is then raised by up to min(n, 1 + heterogeneity), as far as movement and rise allow.
+
 AdaScale takes r for both, which wastes time if the recipe's rate is low. A gain above r helps less than in proportion,
 so only its root counts. These powers are empirical.
 """
@@ -71,9 +73,12 @@ def decide(situation: Situation, config: GainConfig = GAIN) -> Gain:
     machines = _machines(close, share, situation.speed)
     all_machines = _machines(_averaged_members(situation, config.noise_period), share, situation.speed)
     worth = min(close, gain, math.sqrt(gain * machines)) * math.sqrt(all_machines / machines)
-    # Non-IID members undo a part of each other's steps, and Adam divides by gradients that mostly cancel.
+    # Non-IID members undo a part of each other's steps.
     worth /= 1 + config.non_iid_discount * situation.heterogeneity**2
     worth = min(worth / reserved, worth_for_length(situation.recipe_steps, config))
+    if situation.is_adam:  # it divides by gradients that mostly cancel between such members, which shortens the rest
+        raised = gain * min(close, 1 + situation.heterogeneity)
+        gain = max(gain, min(raised, bounds["movement"], bounds["rise"]))
     return Gain(gain, min(situation.members, max(1.0, worth)), bound, reserved)
 
 

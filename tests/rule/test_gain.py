@@ -30,6 +30,9 @@ NOISY = Situation(members=4, period=1.0, signal_share=0.0)
         ({"recipe_steps": 192}, Gain(4, 2.25, "members")),
         ({"is_adam": True}, Gain(8, 4, "members")),
         ({"is_adam": True, "progress": 1.0}, Gain(4, 4, "members")),
+        ({"is_adam": True, "heterogeneity": 1.0}, Gain(16, 2, "members")),
+        ({"is_adam": True, "heterogeneity": 1.0, "movement": 0.005}, Gain(10, 2, "members")),
+        ({"is_adam": True, "heterogeneity": 1.0, "members": 1}, Gain(1, 1, "members")),
     ],
 )
 def test_each_bound_decides_where_it_is_the_tightest(changes: dict[str, float], expected: Gain) -> None:
