@@ -26,8 +26,9 @@ class GainConfig:
     movement_interval_max: int = 8  # steps between its measurements, which take 0.1 ms; fewer in the first steps
 
     # -- The bounds --------------------------------------------------------------------------------------
-    # Multiplies the signal share in Adam's worth. With 1, a transformer at a tuned rate ends worse than its recipe.
-    adam_signal_margin: float = 1.3
+    # Multiplies the signal share in the worth. With 1, a transformer at a tuned rate ends worse than its recipe, and so
+    # do two members with SGD and large batches.
+    signal_margin: float = 1.3
     # Adam divides a step by the member's own noisy gradients, and averaging then cancels that noise. So the power 1 of
     # the members only equals the square-root rule of synchronous training (Malladi et al. 2022, arXiv 2205.10287), and
     # 3/2 its linear rule. Adam's power falls from that to 1, so that a run ends with no more noise than the recipe.

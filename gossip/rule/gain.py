@@ -14,6 +14,7 @@ to reduce each other's noise:
     worth = min(n, gain, sqrt(gain r(n))) sqrt(r(m) / r(n)) / (1 + heterogeneity^2),
             but at least 1, and no more than `worth_for_length`
 
+Without Adam, the worth has n - (n - 1) f in place of its first n. That matters for two members with large batches.
 With Adam, the gain is then raised by up to min(n, 1 + heterogeneity), as far as movement and rise allow.
 
 AdaScale takes r for both, which wastes time if the recipe's rate is low. A gain above r helps less than in proportion,
@@ -69,10 +70,13 @@ def decide(situation: Situation, config: GainConfig = GAIN) -> Gain:
     # Averaging with slower or lighter members shortens a step. Making up for that only moves the mean as one machine.
     gain = max(1.0, min(close, max(situation.speed, situation.top_weight)), bounds[bound])
     reserved = min(gain, situation.top_weight)
-    share = min(1.0, situation.signal_share * (config.adam_signal_margin if situation.is_adam else 1.0))
+    high_share = min(1.0, situation.signal_share * config.signal_margin)
+    share = high_share if situation.is_adam else situation.signal_share
     machines = _machines(close, share, situation.speed)
     all_machines = _machines(_averaged_members(situation, config.noise_period), share, situation.speed)
-    worth = min(close, gain, math.sqrt(gain * machines)) * math.sqrt(all_machines / machines)
+    # SGD's rate is often as high as the signal bears, so a further member counts for at most its share of noise.
+    useful = close if situation.is_adam else close - max(0.0, close - max(1.0, situation.speed)) * high_share
+    worth = min(useful, gain, math.sqrt(gain * machines)) * math.sqrt(all_machines / machines)
     # Non-IID members undo a part of each other's steps.
     worth /= 1 + config.non_iid_discount * situation.heterogeneity**2
     worth = min(worth / reserved, worth_for_length(situation.recipe_steps, config))

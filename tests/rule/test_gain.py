@@ -19,7 +19,8 @@ NOISY = Situation(members=4, period=1.0, signal_share=0.0)
     [
         ({}, Gain(4, 4, "members")),
         ({"signal_share": 1.0}, Gain(1, 1, "signal")),
-        ({"signal_share": 5 / 9}, Gain(2.25, 1.5**1.5, "signal")),
+        ({"signal_share": 1 / 3, "members": 7}, Gain(49 / 9, (7 / 3) ** 1.5, "signal")),
+        ({"members": 2, "signal_share": 0.5}, Gain(16 / 9, 1.35, "signal")),
         ({"period": math.inf}, Gain(1, 1, "exchanges")),
         ({"period": 200.0}, Gain(1, math.sqrt(2), "exchanges")),
         ({"movement": 0.025}, Gain(2, 2, "movement")),
