@@ -84,6 +84,16 @@ def test_answer_moves_us_at_most_halfway_to_its_claim() -> None:
     assert a.confirmed == START + 50
 
 
+def test_work_done_alone_is_not_expected_of_a_peer_that_arrives_later() -> None:
+    """The estimate never falls, so such a guess would push the schedule ahead for long."""
+    a = member(A, B)
+    a._speed.count([], is_training=True, now=0.0)
+    a.on_work(2000)
+    a._speed.count([Status(1, Phase.TRAINING, samples_per_s=PER_S)], is_training=True, now=0.0)
+    a.on_work(10)
+    assert START + 2010 < a.estimate <= START + 2020
+
+
 def test_answer_to_an_offer_from_before_catching_up_adds_nothing() -> None:
     """That offer claimed the old number, so its answer would add half of the distance again."""
     a = member(A, B)

@@ -63,7 +63,7 @@ class ModelProgress:
         self._has_model = False
         self._value = 0.0  # the number that is averaged
         self._unshared = 0.0  # own work that `_value` does not include yet
-        self._work_since_transfer = 0.0
+        self._guessed = 0.0  # the peers' work since the last transfer, if they have kept pace with ours
         self._moved = 0.0  # how far transfers have moved `_value` since our last offer
         self._counted_until = 0.0  # the peers' claimed speed up to this time is used up
         self._transferred_at = self._in_touch_since = -math.inf
@@ -86,7 +86,7 @@ class ModelProgress:
 
     def load(self, samples: float) -> None:
         """Takes the progress of weights that have replaced ours."""
-        self._value, self._unshared = samples, 0.0
+        self._value, self._unshared, self._guessed = samples, 0.0, 0.0
         self._offers.clear()
         self._open = None
         self._confirm(samples)
@@ -94,10 +94,11 @@ class ModelProgress:
     def on_work(self, work: float) -> None:
         """Counts this member's own work."""
         self._unshared += work
-        self._work_since_transfer += work
+        peers_per_own = self._speed.per_own_work - 1
+        self._guessed += peers_per_own * work
         self._confirm(self.confirmed + work)
         # The peers send their work of the last step themselves, and a guess must not reach the end of the run.
-        guess = (self._speed.per_own_work - 1) * (self._work_since_transfer - self._speed.step_work)
+        guess = self._guessed - peers_per_own * self._speed.step_work
         self.estimate = max(self.estimate, self.confirmed + min(guess, (self.total - self.confirmed) / 2))
 
     def on_link_down(self, peer: bytes) -> None:
@@ -201,7 +202,7 @@ class ModelProgress:
         self._apart.discard(peer)
         self._value += moved
         self._moved += moved
-        self._work_since_transfer = 0.0
+        self._guessed = 0.0
         if now > self._transferred_at + SLACK_S:
             self._in_touch_since = now
         self._transferred_at = now
