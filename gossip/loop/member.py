@@ -463,7 +463,7 @@ class LoopMember(JoinedModel):
         if outcome is not None and outcome.digest:
             self._node.notify(f"the common model is {outcome.digest}, the mean of {outcome.models} members' models")
             if self._node.speed_up:
-                self._node.notify(f"the swarm was {speed_up_text(self._node.speed_up)}")
+                self._node.notify(f"while this member trained, the swarm was {speed_up_text(self._node.speed_up)}")
         elif outcome is not None and outcome.note:
             warnings.warn(f"the final averaging is incomplete: {outcome.note}", stacklevel=4)
         if self._final_file is not None and self._final_file.notice:

@@ -387,7 +387,8 @@ def _final_model_lines(event: Event) -> str:
         return f"\n  {event['model_note']}" if event.get("model_note") else ""
     has_own_samples = event.get("accuracy_of") == "common_model" and "own_accuracy" in event
     own = f"; on this member's own held-out samples it has {event['own_accuracy']:.2%}" if has_own_samples else ""
-    speed = f"\n  the swarm was {speed_up_text(event['speed_up'])}" if event.get("speed_up") else ""
+    speed_up = event.get("speed_up")
+    speed = f"\n  while this node trained, the swarm was {speed_up_text(speed_up)}" if speed_up else ""
     return f"\n  the common model is {digest}{own}{speed}"
 
 

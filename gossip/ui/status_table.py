@@ -38,7 +38,7 @@ COLUMN_DROP_ORDER = (
 )  # fmt: skip
 
 LIMITS = {
-    "rule": "nothing (more would not help)",
+    "rule": "nothing (more bytes would not help)",
     "cpu": "CPU time",
     "round_trip": "the round trip",
     "link": "the link's speed",
@@ -99,7 +99,8 @@ def headlines(report: Report) -> list[str]:
 
 def _swarm_notes(swarm: Report) -> Iterator[str]:
     if swarm["training"] > 1 and swarm.get("speed_up"):
-        yield speed_up_text(swarm["speed_up"])
+        worth = swarm["work_per_s"] / swarm["samples_per_s"]
+        yield f"now {speed_up_text(swarm['speed_up'])}: a step counts as {worth:.0%} of one machine's"
     if owner_settings := swarm["owner_wants"]:
         yield "set by the owner: " + ", ".join(f"{name} {value}" for name, value in owner_settings.items())
     if banned := swarm.get("banned"):

@@ -81,7 +81,8 @@ def test_remaining_time_and_speed_up_follow_the_work(experiment: Experiment) -> 
     ]
     report = _swarm_summary(members, experiment, {})
     assert (report["ends_in_s"], report["speed_up"]) == (10.0, 1.0)
-    assert "1.0 times as fast as the fastest member alone" in headlines({"when": "now", "swarm": report, "nodes": []})
+    line = "now 1.0 times as fast as the fastest member alone: a step counts as 50% of one machine's"
+    assert line in headlines({"when": "now", "swarm": report, "nodes": []})
 
 
 def test_members_without_a_model_have_no_progress(experiment: Experiment) -> None:
