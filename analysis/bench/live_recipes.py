@@ -68,7 +68,7 @@ def train_loop(member: Member) -> dict[str, float]:
     run = Run("small-gpt", "gossip", member.members, member.seed)
     learner = Learner(run, member.number)
     with gossip.torch.join(
-        learner.model, learner.optimizer, member.ticket(), steps=run.steps, **member.options
+        learner.model, learner.optimizers, member.ticket(), steps=run.steps, **member.options
     ) as swarm:
         member.wait_for_all(swarm)
         while not swarm.is_over:

@@ -247,14 +247,16 @@ SPEEDUP = Benchmark(
         "times sooner, computed": Column({}, speedup),
     },
 )
+RECIPES_WITH_32 = "tuned-small-gpt", "convnet", "large-batch"
 RECIPES = Benchmark(
     name="recipes",
     module="harness.tasks.recipes.runner",
     heading="recipe, machines",
     lines={
         f"`{recipe}`, {members}": {"recipe": recipe, "members": members} | ({"method": "alone"} if members == 1 else {})
-        for recipe in ("gpt", "tuned-gpt", "tuned-small-gpt", "lora", "convnet", "large-batch")
-        for members in ((1, 8) if recipe == "tuned-small-gpt" else (1, 2, 4, 8))
+        for recipe in ("gpt", "tuned-gpt", "lora", "small-gpt", *RECIPES_WITH_32)
+        for members in (1, 2, 4, 8, 32)
+        if members < 32 or recipe in RECIPES_WITH_32
     },
     columns={
         "the recipe": Column({"method": "alone", "members": 1}, quality, "#.4g"),
@@ -291,18 +293,22 @@ HARD_CONDITIONS = {
     "a slow member": "slow-member",
     "churn": "churn",
 }
+SWARM_SIZES: dict[str, Case] = {f"{members} members": {"members": members} for members in (2, 4, 8)}
+RAISED_RATE: dict[str, Case] = {"four times the rate": {"rate_factor": 4}}
 # Each group of lines begins with one machine, which the others should match.
 HARD_CASES: dict[str, tuple[Case, dict[str, Case]]] = {
-    "`small-gpt`": ({"recipe": "small-gpt"}, {label: {"condition": name} for label, name in HARD_CONDITIONS.items()}),
+    "`small-gpt`": (
+        {"recipe": "small-gpt"},
+        {label: {"condition": name} for label, name in HARD_CONDITIONS.items()} | RAISED_RATE,
+    ),
+    "`muon-small-gpt`": ({"recipe": "muon-small-gpt"}, {"4 members": {}}),
     "`convnet`": (
         {"recipe": "convnet"},
         {"0.025 bits": {"condition": "slow-link"}, "non-IID": {"condition": "non-iid"}},
     ),
-    "`fine-tuning`": ({"recipe": "fine-tuning"}, {f"{k} members": {"members": k} for k in (2, 4, 8)}),
-    "`small-gpt`, 70 steps": (
-        {"recipe": "small-gpt", "length": 0.035},
-        {f"{k} members": {"members": k} for k in (2, 4, 8)},
-    ),
+    "`fine-tuning`": ({"recipe": "fine-tuning"}, SWARM_SIZES | RAISED_RATE),
+    "`small-gpt`, 70 steps": ({"recipe": "small-gpt", "length": 0.035}, SWARM_SIZES),
+    "`small-gpt`, 200 steps": ({"recipe": "small-gpt", "length": 0.1}, SWARM_SIZES),
 }
 SCALING = Benchmark(
     name="scaling",

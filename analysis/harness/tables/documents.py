@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from harness.cli import markdown_table
 from harness.tables import frontier_plot, nanogpt, rows
 from harness.tables.benchmark import Benchmark, is_current
-from harness.tables.catalog import BENCHMARKS, BYTES, NANOGPT, PROGRAMS, RACE, RACE_METHODS, RACE_SCENARIOS
+from harness.tables.catalog import BENCHMARKS, BYTES, NANOGPT, PROGRAMS, RACE, RACE_METHODS, RACE_SCENARIOS, RECIPES
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -107,12 +107,16 @@ def headlines() -> str:
     def of(mbit: int, /, **case: object) -> str:
         return result(mbit, nanogpt.find(stored, **case)[0])
 
+    def gpt(members: int, column: str) -> float:
+        return statistics.median(cell_values(RECIPES, f"`gpt`, {members}", column))
+
     def tuned(column: str) -> str:
         return cell(PROGRAMS, "`trl sft` with LoRA, loss", column)
 
     sentences = [
-        "**Sooner.** Four simulated machines on 100 mbit/s train nanoGPT's recipe, untuned, to a loss of "
-        f"{of(100, method='gossip', members=4, mbit=100)}; one reaches {of(100, method='alone')}.",
+        "**Your recipe's model, sooner.** On a fast link, four simulated machines train nanoGPT's recipe to a loss of "
+        f"{gpt(4, 'gossip'):.2f}, in {gpt(4, 'its share of the time'):.0%} of the time that one needs for "
+        f"{gpt(1, 'the recipe'):.2f}.",
         f"**On slow links.** At 10 mbit/s, the four reach {of(10, method='gossip', members=4, mbit=10)}, local SGD "
         f"{result(10, nanogpt.best_local_sgd(stored, 4, 10))}, and DDP {of(10, method='all-reduce', members=4)}.",
         f"**Unedited.** Two live members share the steps of `trl sft` with LoRA, and end at a loss of "

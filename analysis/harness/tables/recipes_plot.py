@@ -9,17 +9,14 @@ from typing import TYPE_CHECKING
 from harness.plots import new_figure
 from harness.tables.benchmark import Benchmark
 from harness.tables.catalog import HARD_CASES, RECIPES, SCALING
-from harness.tables.documents import cell_values, is_outdated
+from harness.tables.documents import cell_values
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-LOSS_RECIPES = (
-    "gpt",
-    "lora",
-    "fine-tuning",
-)  # the recipes whose names end in these report a loss, and the others an accuracy
+# The recipes whose names end in these report a loss, and the others an accuracy.
+LOSS_RECIPES = "gpt", "lora", "fine-tuning"
 
 
 def _lines_by_recipe(benchmark: Benchmark) -> dict[str, list[str]]:
@@ -43,13 +40,10 @@ def _unit(recipe: str) -> str:
 def by_machines() -> Figure:
     """Draw the quality that gossip and DDP reach, against the number of machines."""
     recipes = _lines_by_recipe(RECIPES)
-    figure, panels = new_figure(len(recipes), width=13.0, height=3.0)
+    figure, panels = new_figure(len(recipes), width=15.0, height=3.0)
     for panel, (recipe, (alone, *lines)) in zip(panels, recipes.items(), strict=True):
         for offset, column in (-0.03, "gossip"), (0.03, "DDP"):
-            cells = [cell_values(RECIPES, alone, "the recipe")]
-            cells += [
-                [] if is_outdated(RECIPES, line, column) else cell_values(RECIPES, line, column) for line in lines
-            ]
+            cells = [cell_values(RECIPES, alone, "the recipe"), *(cell_values(RECIPES, line, column) for line in lines)]
             _draw(panel, cells, offset, "o-", column)
         panel.set_xticks(range(1 + len(lines)), [str(RECIPES.lines[line]["members"]) for line in (alone, *lines)])
         panel.set(title=recipe, ylabel=_unit(recipe), xlabel="machines")
@@ -59,7 +53,7 @@ def by_machines() -> Figure:
 
 def by_case() -> Figure:
     """Draw the quality in each hard case, beside that of one machine."""
-    figure, panels = new_figure(len(HARD_CASES), width=13.0, height=3.8)
+    figure, panels = new_figure(len(HARD_CASES), width=15.0, height=3.8)
     for panel, (group, (recipe, cases)) in zip(panels, HARD_CASES.items(), strict=True):
         labels = ["one machine", *cases]
         cells = [cell_values(SCALING, f"{group}: {label}", "loss or accuracy") for label in labels]

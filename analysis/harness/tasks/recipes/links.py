@@ -98,7 +98,7 @@ def _live_member(run: Run, folder: Path, number: int, machine: Machine) -> Figur
         raise OSError(f"cannot enter the namespace {machine.name}")
     learner = Learner(run, number)
     options = {"ip": machine.ip, "steps": run.steps, "scaling": "members"}
-    with join_all(learner.model, learner.optimizer, number, run.members, folder, **options) as swarm:
+    with join_all(learner.model, learner.optimizers, number, run.members, folder, **options) as swarm:
         started_at = time.perf_counter()
         while not swarm.is_over:
             step_ends_at = time.perf_counter() + NANOGPT.step_s

@@ -39,7 +39,7 @@ class Recipe(NamedTuple):
 
     problem: Callable[[str], Problem]  # takes the name of the data
     data: tuple[str, str]  # the usual data, and others for confirmation
-    optimizer: str  # "adamw" clips gradients at 1; "sgd" has a momentum of 0.9
+    optimizer: str  # "sgd", "adamw" or "muon"; the last two clip gradients at 1
     steps: int
     batch: int
     rate: float
@@ -60,6 +60,7 @@ RECIPES = {
     "large-batch": Recipe(Pictures, PICTURES, "sgd", 320, 256, 0.2, 0.4),
     "small-gpt": NANOGPT._replace(problem=_small_gpt, batch=8, rate=2e-3),  # a stand-in for "gpt" that takes seconds
     "tuned-small-gpt": NANOGPT._replace(problem=_small_gpt, batch=8, rate=6e-3),
+    "muon-small-gpt": NANOGPT._replace(problem=_small_gpt, optimizer="muon", batch=8, rate=1e-2),
     "fine-tuning": Recipe(OneEpoch, TEXTS[::-1], "adamw", OneEpoch.SEQUENCES // 4, 4, 3e-3, 0.1),
 }
 
@@ -95,8 +96,20 @@ def _problem(make: Callable[[str], Problem], data: str) -> Problem:
     return make(data)
 
 
+def _optimizers(kind: str, model: nn.Module) -> list[torch.optim.Optimizer]:
+    """Return a recipe's optimizers. Muon takes the blocks' matrices, and leaves the rest to AdamW."""
+    trained = {name: tensor for name, tensor in model.named_parameters() if tensor.requires_grad}
+    if kind == "sgd":
+        return [torch.optim.SGD(trained.values(), momentum=0.9, weight_decay=5e-4)]
+    hidden = [name for name in trained if kind == "muon" and name.startswith("blocks") and trained[name].ndim > 1]
+    muon = [torch.optim.Muon(list(map(trained.pop, hidden)), adjust_lr_fn="match_rms_adamw")] if hidden else []
+    matrices, vectors = ([t for t in trained.values() if (t.ndim > 1) == is_matrix] for is_matrix in (True, False))
+    groups = [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}]
+    return [*muon, torch.optim.AdamW([group for group in groups if group["params"]], betas=(0.9, 0.99), fused=True)]
+
+
 class Learner:
-    """One machine's model and optimizer, with `batches` batches in each step."""
+    """One machine's model and optimizers, with `batches` batches in each step."""
 
     def __init__(self, run: Run, number: int = 0, batches: int = 1) -> None:
         torch.set_num_threads(1)
@@ -105,12 +118,7 @@ class Learner:
         torch.manual_seed(run.seed)
         self.model = self._problem.new_model()
         self._trained = [tensor for tensor in self.model.parameters() if tensor.requires_grad]
-        if recipe.optimizer == "sgd":
-            self.optimizer: torch.optim.Optimizer = torch.optim.SGD(self._trained, momentum=0.9, weight_decay=5e-4)
-        else:
-            matrices, vectors = ([t for t in self._trained if (t.ndim > 1) == is_matrix] for is_matrix in (True, False))
-            groups = [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}]
-            self.optimizer = torch.optim.AdamW([g for g in groups if g["params"]], betas=(0.9, 0.99), fused=True)
+        self.optimizers = _optimizers(recipe.optimizer, self.model)
         self._rate, self._warmup = recipe.rate * run.rate_factor, recipe.warmup
         self.scale_for(batches)
         # In DDP, each rank normalises its own batch. Without batch normalisation, one large batch is the same.
@@ -134,14 +142,15 @@ class Learner:
         final = self._recipe.final_rate
         cosine = math.cos(math.pi * max(0.0, progress - self._warmup) / (1 - self._warmup))
         share = min(0.01 + progress / self._warmup, final + (1 - final) * (1 + cosine) / 2)
-        for group in self.optimizer.param_groups:
-            group["lr"] = share * self._rate
-        self.optimizer.zero_grad()
+        self.model.zero_grad()
         for batch in self._batches:
             (self._problem.loss(self.model, batch, self._rng, self._part) / len(self._batches)).backward()
-        if self._recipe.optimizer == "adamw":
+        if self._recipe.optimizer != "sgd":
             nn.utils.clip_grad_norm_(self._trained, 1.0)
-        self.optimizer.step()
+        for optimizer in self.optimizers:
+            for group in optimizer.param_groups:
+                group["lr"] = share * self._rate
+            optimizer.step()
 
     def quality(self) -> dict[str, float]:
         return self._problem.quality(self.model)
@@ -179,8 +188,8 @@ def simulate_swarm(
             finished[number] = learner
             return Score(loss=1.0)
 
-        hook = partial(hook_steps, learner.model, learner.optimizer, announces=False)
-        return UserLoop(user_model(learner.model, learner.optimizer), hook, learner.step, on_end)
+        hook = partial(hook_steps, learner.model, learner.optimizers, announces=False)
+        return UserLoop(user_model(learner.model, learner.optimizers), hook, learner.step, on_end)
 
     step_s = RECIPES[run.recipe].step_s
     tuning = Tuning(policy=PolicyConfig(rule=rule))
