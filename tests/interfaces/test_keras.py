@@ -138,7 +138,7 @@ def test_schedules_follow_the_swarm(tmp_path: Path) -> None:
         fit(model, *hooks, count, callbacks.LearningRateScheduler(lambda epoch, rate: epochs.append(epoch) or rate))
         return epochs
 
-    members, epochs = fit_pair(tmp_path, run, steps=160)
+    members, epochs = fit_pair(tmp_path, run, steps=160, scaling="none")
     for hook, seen in zip(members, epochs, strict=True):
         assert seen == list(range(len(seen))) and hook.swarm.own_steps / 4 < len(seen) <= 40
 
