@@ -549,16 +549,19 @@ def test_held_steps_leave_the_weights_and_give_the_gradients(
     model = keras_model(initial_weight(), getattr(keras.optimizers, name)(0.001, **options))
     batches = options.get("gradient_accumulation_steps", 1)
     true, weights, gradients = Signal(), [], []
+    # Half of X is 0, so its result would depend on which batches happen to form the pairs.
+    inputs = np.random.default_rng(0).normal(size=X.shape).astype(np.float32)
 
     def before_batch(batch: int, logs: Any) -> None:
-        swarm, rows = hook.swarm, X[16 * batch : 16 * batch + 16]
+        swarm, rows = hook.swarm, inputs[16 * batch : 16 * batch + 16]
         weights.append(swarm.backend.read(swarm.variables.weights.variables[0]).copy())
         gradients.append((rows.T @ rows @ (weights[-1] - TRUTH)).ravel())
         if swarm.pairs.wants_gradient and not swarm.pairs.is_held and len(weights) % batches == 0:
             assert np.array_equal(weights[-1], weights[-2 * batches])
             true.on_pair(sum(gradients[-2 * batches : -batches]), sum(gradients[-batches:]), is_adaptive=name != "SGD")
 
-    fit(model, hook := member(tmp_path), callbacks.LambdaCallback(on_train_batch_begin=before_batch), epochs=20)
+    hooks = [hook := member(tmp_path), callbacks.LambdaCallback(on_train_batch_begin=before_batch)]
+    model.fit(inputs, inputs @ TRUTH, 16, 20, verbose=0, shuffle=False, callbacks=hooks)
     measured = hook.swarm._trainer.policy.rate.signal
     assert measured.pairs >= 5 and measured.share == pytest.approx(true.share, abs=0.07)
     assert not np.array_equal(weights[0], weights[-1])
