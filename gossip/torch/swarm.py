@@ -436,6 +436,7 @@ class Swarm(PlainLoop, LoopMember, SavedByReference):
             self._batch_check.on_step()
             if notice := self._schedule_check.on_step(self._loop, self._had_peers, self._are_schedules_followed):
                 self._node.notify(notice)
+        self.trained_values.average.follow_until_begun()
         self._step_in_loop(super().step)
         if self._had_peers:  # the loop updates its average after the step
             self.trained_values.average.advance_count(int(self.unwatched_progress * self.total_steps) - 1)

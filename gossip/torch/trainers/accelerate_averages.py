@@ -10,6 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 
+from gossip.torch.values.moving_average import awaits_first_update
+
 # Only its name tells a hand-made average from a frozen copy, such as a reference model.
 AVERAGE_NAME = re.compile(r"(?<![a-z])(ema|avg|averaged?|swa|shadow)(?![a-z])|E(MA|ma)(?![a-z])")
 COUNTERS = ("optimization_step", "n_averaged", "num_updates")  # of diffusers, PyTorch and torch_ema
@@ -47,6 +49,12 @@ class Average:
             return _all(holder.module if isinstance(holder, AveragedModel) else holder)
         values = list(holder.values() if isinstance(holder, Mapping) else holder if isinstance(holder, list) else ())
         return values if all(map(torch.is_tensor, values)) else []
+
+    def follow_until_begun(self) -> None:
+        """Copy the model into an average that awaits its first update."""
+        if awaits_first_update(self.holder):
+            for position, original in self.originals.items():
+                self[position].data.copy_(original.detach())
 
     def before_update(self) -> None:
         self._probe = self._sample()

@@ -206,6 +206,7 @@ class AccelerateLoop:
             follower.observe(self._position, follows_step)
         for average in self._averages.all:
             average.repeat_update(self._missed_updates if follows_step else 0)
+            average.follow_until_begun()
         has_caught_up = self._steps >= STRIDE_STEPS and (self._position >= self._count or not plan.can_skip)
         if self._is_catching_up and (has_caught_up or self._is_last_step):
             self._is_catching_up = False

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.optim.swa_utils import AveragedModel
 
 from gossip.errors import SpecError
 from gossip.torch.instances import classes_named, instances
@@ -44,6 +45,8 @@ class MovingAverage:
         self.is_optional = is_optional
         self._owner = average
         self._attribute = _attribute_of(average)
+        self._model = model
+        self._has_begun = False
         # The copies of frozen parameters and of constant buffers never change, and may be large or infinite.
         constant = {name for name, parameter in model.named_parameters() if not parameter.requires_grad}
         constant |= {name for name, _ in model.named_buffers() if not name.endswith(("running_mean", "running_var"))}
@@ -69,12 +72,30 @@ class MovingAverage:
             if self._attribute and type(count := getattr(self._owner, name, None)) is int:
                 setattr(self._owner, name, max(count, steps))
 
+    def follow_until_begun(self) -> None:
+        """Copy the model into an average that awaits its first update. See `awaits_first_update`."""
+        self._has_begun = self._has_begun or not awaits_first_update(self._owner)
+        if not self._has_begun:
+            exchanged = set(map(self.tensor, self.names))
+            for (_, own), (_, original) in zip(_items(self._owner.module), _items(self._model), strict=False):
+                if own in exchanged and own.shape == original.shape:
+                    own.data.copy_(original.detach())
+
     def tensor(self, name: str) -> torch.Tensor:
         key = self.names[name]
         if not isinstance(self.holder, nn.Module):
             return self.holder[key]
         path, _, attribute = key.rpartition(".")
         return getattr(self.holder.get_submodule(path), attribute)
+
+
+def awaits_first_update(average: Any) -> bool:
+    """Return whether this is an `AveragedModel` that has had no update, and so still holds the starting weights.
+
+    Its first update will overwrite them. Until then it has to follow the model, or exchanges would mix these weights
+    into the averages of members that have begun theirs.
+    """
+    return isinstance(average, AveragedModel) and not average.n_averaged
 
 
 def has_average(description: Iterable[str]) -> bool:

@@ -108,8 +108,7 @@ def test_moving_average_begins_at_the_runs_step_and_ends_equal(tmp_path: Path, m
     )
     averaged = values(first.model.state_dict())
     assert averaged == values(second.model.state_dict()) == saved(first) == saved(second)
-    # An average that never began would hold the starting weights. A part of them can remain: see docs/limits.md.
-    assert first.model.training_step(X) < 0.3 * Module(0).training_step(X)
+    assert first.model.training_step(X) < 0.05
 
 
 def test_stochastic_weight_averages_end_equal(tmp_path: Path) -> None:

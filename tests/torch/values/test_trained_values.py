@@ -5,6 +5,7 @@ Some optimizers keep a copy of the weights, such as master weights, and write it
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -247,3 +248,38 @@ def test_quantized_second_moments_are_averaged() -> None:
     second_moments = adam.adam_moments([optimizer], with_quantized=True)[model.weight].second_moments().view(-1)
     assert second_moments[[0, 1, 299]].tolist() == pytest.approx([5, 1, 2])
     assert not adam.adam_moments([optimizer], with_quantized=False)
+
+
+def test_average_that_has_not_begun_gives_a_peer_no_starting_weights(tmp_path: Path) -> None:
+    """Members reach the step at which an average begins at different times."""
+    models = network(), network()
+    begun, waiting = (optim.swa_utils.AveragedModel(model) for model in models)
+    with (
+        join(models[0], tmp_path / "first", average=begun) as first,
+        join(models[1], tmp_path / "second", first.ticket, average=waiting) as second,
+    ):
+
+        def step_both(times: int) -> None:
+            for _ in range(times):
+                step(first.model, first.optimizer)
+                step(second.model, second.optimizer)
+                time.sleep(0.002)
+
+        step_both(150)
+        trained = distance(models[0], network())
+        begun.update_parameters(models[0])
+        step_both(100)
+        assert distance(begun.module, network()) > 0.9 * trained
+        assert distance(waiting.module, models[1]) < 0.1 * trained
+
+
+def test_average_stops_following_the_model_at_its_first_update(tmp_path: Path) -> None:
+    average = optim.swa_utils.AveragedModel(model := network())
+    with join(model, tmp_path, average=average) as swarm:
+        step(model, swarm.optimizer, 3)
+        assert distance(average.module, model) == 0
+        average.update_parameters(model)
+        weights = model[0].weight.detach().clone()
+        step(model, swarm.optimizer, 3)
+        assert torch.equal(average.module[0].weight, weights)
+        assert not torch.equal(model[0].weight, weights)
