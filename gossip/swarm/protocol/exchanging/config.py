@@ -93,13 +93,13 @@ class CongestionConfig:
     burst_max_s: float = 0.5
     # Size of the first exchanges, and the smallest exchange size into which a congestion window is divided. Smaller
     # exchanges would consist largely of headers.
-    small_exchange_bytes: int = 4_096
+    small_exchange_bytes: int = 2_048
     # The initial congestion window, which takes 0.25 s at 1 Mbit/s. A larger window immediately builds up a queue, and
     # a smaller window starts slowly.
     window_first_bytes: int = 32_768
     # The minimum congestion window. A larger minimum overloads the slowest connections, and a smaller window carries
     # mostly headers.
-    window_min_bytes: int = 4_096
+    window_min_bytes: int = 2_048
     # A queue counts as empty below this fraction of the target delay. With a higher value the window grows sooner, but
     # overshoots.
     clear_share: float = 0.1
