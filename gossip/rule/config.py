@@ -41,6 +41,12 @@ class GainConfig:
     rise_share: float = 0.12
     # The gain keeps the movement below this. At 0.1, a transformer whose rate is too high already ends 9 % worse.
     movement_max: float = 0.05
+    # With rare exchanges the movement is measured over more steps, and Adam's may grow with this power of their number.
+    # At 0, a slow link allows no gain for most of a run. At 1, a transformer at a tuned rate ends 3 % worse than its
+    # recipe. With SGD, this power would cost a convnet over a point of accuracy.
+    adam_movement_power: float = 0.6
+    # A further member then counts less, by this power. At 0, two members at a tuned rate end 2 % worse on a slow link.
+    adam_worth_power: float = 0.4
     short_run_steps: float = 60.0  # a run of this many steps on each member may move twice as fast
     # A recipe of at most so many steps is not shortened, and the worth of a longer one grows with the square of its
     # length. The optimizer's moments need time to settle: shortened, a run of 70 steps ends 4 % worse.

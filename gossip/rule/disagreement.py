@@ -74,6 +74,10 @@ class Disagreement:
         self._idle_steps = 0  # number of steps since the last update
 
     @property
+    def is_persistence_measured(self) -> bool:
+        return self._total_weight > 0.0
+
+    @property
     def period(self) -> float:
         """The number of steps that it takes to mix one model's worth of blocks. It keeps growing if exchanges stop."""
         return max(self._period, self._steps - self._window_steps)

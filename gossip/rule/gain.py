@@ -15,7 +15,9 @@ to reduce each other's noise:
             but at least 1, and no more than `worth_for_length`
 
 Without Adam, the worth has n - (n - 1) f in place of its first n. That matters for two members with large batches.
-With Adam, the gain is then raised by up to min(n, 1 + heterogeneity), as far as movement and rise allow.
+With Adam, the worth is at most 1 + (k - 1) / w^0.4, where the period makes the movement's window w times as long.
+Adam's gain is then raised by up to min(n, 1 + heterogeneity), as far as movement and rise allow. Under outer
+momentum mu, its bounds n and r(n)^2 are divided by sqrt(1 - mu), up to their values for k.
 
 AdaScale takes r for both, which wastes time if the recipe's rate is low. A gain above r helps less than in proportion,
 so only its root counts. These powers are empirical.
@@ -24,6 +26,7 @@ so only its root counts. These powers are empirical.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 from gossip.rule.config import GAIN, GainConfig
@@ -44,6 +47,7 @@ class Situation(NamedTuple):
     heterogeneity: float = 0.0
     top_weight: float = 1.0  # the largest weight of any member's data, if the gain has to leave room for that
     rise: float = math.inf  # see `risen`
+    outer_momentum: float = 0.0  # mu, see outer_momentum.py
 
 
 class Gain(NamedTuple):
@@ -60,9 +64,17 @@ def decide(situation: Situation, config: GainConfig = GAIN) -> Gain:
     close = _averaged_members(situation, config.drift_period)
     power = 1 + situation.is_adam * config.adam_extra_power * (1 - situation.progress)
     allowed_movement = config.movement_max * (1 + config.short_run_steps / situation.run_steps)
+    window = _longer_window(situation.period, config)
+    allowed_movement *= window ** (situation.is_adam * config.adam_movement_power)
+    # The rule shortens Adam's steps by this factor under outer momentum. Rare exchanges bound only what remains.
+    shortening = math.sqrt(1 - situation.outer_momentum) if situation.is_adam else 1.0
+
+    def bound_of(law: Callable[[float], float]) -> float:
+        return min(law(close) / shortening, law(situation.members))
+
     bounds = {
-        "members" if close == situation.members else "exchanges": close**power,
-        "signal": _machines(close, situation.signal_share, situation.speed) ** 2,
+        "members" if close == situation.members else "exchanges": bound_of(lambda n: n**power),
+        "signal": bound_of(lambda n: _machines(n, situation.signal_share, situation.speed) ** 2),
         "movement": allowed_movement / situation.movement if situation.movement else math.inf,
         "rise": situation.rise,
     }
@@ -77,6 +89,8 @@ def decide(situation: Situation, config: GainConfig = GAIN) -> Gain:
     # SGD's rate is often as high as the signal bears, so a further member counts for at most its share of noise.
     useful = close if situation.is_adam else close - max(0.0, close - max(1.0, situation.speed)) * high_share
     worth = min(useful, gain, math.sqrt(gain * machines)) * math.sqrt(all_machines / machines)
+    if situation.is_adam:  # even two members lose by averaging rarely, although both are `close`
+        worth = min(worth, 1 + (situation.members - 1) / window**config.adam_worth_power)
     # Non-IID members undo a part of each other's steps.
     worth /= 1 + config.non_iid_discount * situation.heterogeneity**2
     worth = min(worth / reserved, worth_for_length(situation.recipe_steps, config))
@@ -96,6 +110,11 @@ def risen(rise: float, gain: float, steps: int, progress_made: float, config: Ga
     """Return the bound `rise` after so many more steps and progress. It begins at 1, and sinks to twice the `gain`."""
     growth = math.exp(min(1.0, max(steps / config.rise_steps, progress_made / config.rise_share)))
     return min(rise * growth, max(2 * gain, rise / growth))
+
+
+def _longer_window(period: float, config: GainConfig) -> float:
+    """Return how many times longer the movement is measured than with an exchange in every step."""
+    return (config.movement_steps + min(max(1.0, period), config.drift_period)) / (config.movement_steps + 1)
 
 
 def _averaged_members(situation: Situation, longest_period: float) -> float:

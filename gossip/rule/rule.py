@@ -9,7 +9,7 @@ cosine between recent and older updates, which is high if the data are non-IID. 
     heterogeneity   h = clip((rho - persistence_iid) / (persistence_full - persistence_iid), 0, 1)
     separation      g = clip((3 distance / ((1 - h) + h b) / distance_full - 1) / 2, 0, 1), if the run lasts several
                     periods
-    rarity          s = clip((tau - 20) / 40, 0, 1)
+    rarity          s = clip((tau - 20) / 40, 0, 1), or with Adam clip((tau - 15) / 15, 0, 1)
     outer momentum  mu = min(outer_momentum s, k / (k + 3)), after k periods
                     r = 0.3 max(h, s) of each update is repeated, or 0.3 for Adam
     step            x += the optimizer's step, at ((1 - h) + h a b) c times its learning rate
@@ -20,7 +20,9 @@ cosine between recent and older updates, which is high if the data are non-IID. 
                     where n = h, or n = max(h, g) with Adam or long round trips. candidates.py weights the blocks.
                     Each tensor is also projected on max(scale, 1 + h (rank - 1)) directions, if bandwidth allows.
                     With long round trips, max(h, g) replaces h in this number, and with bytes to spare, 1 does.
+                    With Adam, IID data and a slow link, offers hold nothing but blocks.
     exchange        blocks: outer_momentum.py;   then d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d
+                    On a slow link, both x in d lie a few steps ahead: look_ahead.py.
                     projections: low_rank.py.   Adam's second moments: factored_moments.py
 
 If members average often and have h = 0, the rule changes neither the learning rate nor batch normalisation.
@@ -53,6 +55,7 @@ RUN_LENGTH_RAMP_PERIODS = 1, 4
 # (low, high) periods, in steps. Outer momentum ramps up as the period grows from `low` to `high`. Below that, it would
 # only add to the optimizer's own momentum, which makes SGD oscillate and a GAN collapse.
 PERIOD_RAMP_STEPS = 20, 60
+ADAM_PERIOD_RAMP_STEPS = 15, 30  # Adam bears it sooner: with a period of 24, a transformer saves an eighth of its steps
 # Nesterov's schedule k / (k + 3). A model moves most in the first periods of a run, and a high momentum would then
 # overshoot.
 NESTEROV_OFFSET = 3
@@ -100,6 +103,7 @@ class Controls(NamedTuple):
     outer_momentum: float = 0.0  # mu, for the blocks of the next exchanges: 0 to below 1
     repeated_share: float = REPEATED_SHARE  # r, the share of an exchange's update that outer momentum repeats: 0 to 1
     logit_adjustment: float = 0.0  # l, the weight of the built-in trainer's logit-adjusted loss: 0 to below 1
+    look_ahead: float = 0.0  # the most steps by which exchanges look ahead (look_ahead.py)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -156,6 +160,9 @@ class Rule:
     outer_momentum: float = 0.7
     distance_full: float = 0.3
 
+    # The most steps by which exchanges on a slow link look ahead (0: none). With 10, a transformer ends no better.
+    look_ahead: float = 7.0
+
     # The final fraction of a run, in which the learning rate of non-IID members decays so that their models converge.
     annealing: float = 0.25
     # Whether to use batch renormalisation with non-IID data. Without it, a model learns to rely on batch statistics,
@@ -202,7 +209,7 @@ class Rule:
             return 0.0
         # Count the periods since a typical block's first exchange, which is half a period into the run.
         periods = max(0.0, progress * state.run_steps / period - 0.5)
-        return min(self.outer_momentum * _ramp(period, *PERIOD_RAMP_STEPS), periods / (periods + NESTEROV_OFFSET))
+        return min(self.outer_momentum * _rarity(period, state.layout), periods / (periods + NESTEROV_OFFSET))
 
     def affordable_share(self, state: State) -> float:
         """Return the fraction of `share_max` that the link's budget allows. It is below 1 on a slow link."""
@@ -276,22 +283,28 @@ class Rule:
         max_share_weight = max(effective_heterogeneity, separation) if state.layout.is_adam else effective_heterogeneity
         momentum = self.momentum(state, progress)
         iid_share = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
-        has_bytes_to_spare = self.allowed_headroom > 1 and state.budget >= 2 * EXCHANGE_BITS * self.share_max
+        ample_budget = 2 * EXCHANGE_BITS * self.share_max
+        has_bytes_to_spare = self.allowed_headroom > 1 and state.budget >= ample_budget
         rank_weight = 1.0 if has_bytes_to_spare else effective_heterogeneity
         wanted_rank = math.ceil(max(state.scale, 1 + rank_weight * (self.rank - 1)))
         rank = min(RANK_MAX, wanted_rank) if self.rank else 0
         affordable_rank = self.projection_steps * state.bytes_per_step / max(1, state.layout.direction_bytes)
+        # Adam's members with IID data gain more from further blocks than from projections and second moments.
+        is_iid = measured.is_persistence_measured and not effective_heterogeneity
+        sends_only_blocks = is_iid and state.layout.is_adam and state.budget < ample_budget
+        # Averaged more often than this, the second moments would keep nothing but their row and column means.
+        moments_share = min(self.affordable_share(state), measured.period / self.window_steps)
         return Controls(
             share=min(self.share_max, (1 - max_share_weight) * iid_share + max_share_weight * self.share_max),
             heterogeneity=h,
-            rank=int(min(rank, affordable_rank)),
+            rank=0 if sends_only_blocks else int(min(rank, affordable_rank)),
             rate=self._non_iid_factor(state, h, progress) * self._rare_averaging_factor(state, momentum, separation),
             renormalisation=h * self.renormalisation,
-            # Averaged more often than this, the second moments would keep nothing but their row and column means.
-            second_moments=self.second_moments * min(self.affordable_share(state), measured.period / self.window_steps),
+            second_moments=0.0 if sends_only_blocks else self.second_moments * moments_share,
             outer_momentum=momentum,
             repeated_share=self._repeated_share(state, effective_heterogeneity),
             logit_adjustment=self._logit_adjustment(state),
+            look_ahead=self.look_ahead if state.budget < math.inf else 0.0,
         )
 
     def _logit_adjustment(self, state: State) -> float:
@@ -315,7 +328,7 @@ class Rule:
 
     def _rare_averaging_factor(self, state: State, momentum: float, separation: float) -> float:
         """Return c, the factor that shortens the steps of members that average rarely."""
-        rarity = _ramp(state.measured.recent_period, *PERIOD_RAMP_STEPS)
+        rarity = _rarity(state.measured.recent_period, state.layout)
         reduction = max(momentum, min(self.outer_momentum, RATE_REDUCTION_MAX) * separation * rarity)
         return math.sqrt(1 - reduction) if state.layout.is_adam else 1 - reduction
 
@@ -328,7 +341,7 @@ class Rule:
         """
         if state.layout.is_adam:
             return REPEATED_SHARE
-        return REPEATED_SHARE * max(heterogeneity, _ramp(state.measured.period, *PERIOD_RAMP_STEPS))
+        return REPEATED_SHARE * max(heterogeneity, _rarity(state.measured.period, state.layout))
 
     def reset(self, state: State) -> None:
         """Override this to discard state that depends on x. It is called after x was replaced or updates reverted."""
@@ -356,6 +369,11 @@ class Rule:
             raise SpecError(f"Rule({settings}): expected persistence_iid to be less than persistence_full")
 
 
+def _rarity(period: float, layout: Layout) -> float:
+    """Return s, from 0 for members that average often to 1."""
+    return _ramp(period, *(ADAM_PERIOD_RAMP_STEPS if layout.is_adam else PERIOD_RAMP_STEPS))
+
+
 def _ramp(value: float, low: float, high: float) -> float:
     """Return 0 up to `low` and 1 from `high`, and interpolate linearly between them."""
     return min(1.0, max(0.0, (value - low) / (high - low)))
@@ -368,6 +386,7 @@ _LIMITS: dict[str, tuple[float, float]] = {
     **dict.fromkeys(("persistence_iid", "persistence_full"), (-2, 2)),
     "share_per_spread": (0.001, 10_000),
     "rank": (0, RANK_MAX),
+    "look_ahead": (0, 100),
     "share_max": (0.0001, 1),
     "outer_momentum": (0, 0.9),
     "logit_adjustment": (0, 0.99),

@@ -154,7 +154,7 @@ def test_rule_that_chooses_its_traffic_gets_no_more(rule: Rule) -> None:
 
 
 def test_iid_members_use_all_directions_only_with_bytes_to_spare() -> None:
-    state = simulate_updates(0.0)
+    state = simulate_updates(0.0, state=RULE.init(Layout(BLOCKS)))
     assert [RULE.controls(state, 0.5).rank for state.budget in (0.3, np.inf)] == [1, RULE.rank]
 
 
@@ -208,6 +208,30 @@ def test_small_budget_reduces_projections_and_second_moments() -> None:
         controls.append(RULE.controls(state, 0.5))
     assert [control.rank for control in controls] == [0, 1, RULE.rank, RULE.rank]
     assert controls[0].second_moments < 0.01 and controls[2].second_moments == controls[3].second_moments > 0.1
+
+
+@pytest.mark.parametrize(
+    ("is_adam", "bias", "steps", "budget", "has_only_blocks"),
+    [
+        (True, 0.0, 200, 0.3, True),
+        (True, 0.0, 200, 1.0, False),
+        (True, 0.0, 20, 0.3, False),  # too few windows to tell
+        (True, 1.0, 200, 0.3, False),
+        (False, 0.0, 200, 0.3, False),
+    ],
+)
+def test_slow_link_carries_only_blocks_for_adam_with_iid_data(
+    is_adam: bool, bias: float, steps: int, budget: float, has_only_blocks: bool
+) -> None:
+    state = simulate_updates(bias, steps, RULE.init(Layout(BLOCKS, is_adam=is_adam)))
+    state.budget = budget
+    controls = RULE.controls(state, 0.5)
+    assert (controls.rank == 0, controls.second_moments == 0) == (has_only_blocks, has_only_blocks)
+
+
+def test_adam_gets_outer_momentum_at_a_shorter_period_than_sgd() -> None:
+    adam, sgd = (RULE.controls(state_at_distance(0.0, is_adam, period=30), 0.9) for is_adam in (True, False))
+    assert (adam.outer_momentum, sgd.outer_momentum) == pytest.approx((0.7, 0.175), abs=0.02)
 
 
 def test_each_correction_can_be_switched_off() -> None:

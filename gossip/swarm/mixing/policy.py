@@ -19,6 +19,7 @@ from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.rule import Controls, Layout
 from gossip.rule.candidates import Candidates
+from gossip.rule.look_ahead import LookAhead
 from gossip.swarm.mixing.config import PolicyConfig
 from gossip.swarm.mixing.learning_rate import RateFactor
 from gossip.swarm.mixing.outliers import Distance, Outliers, cosine, rms
@@ -54,6 +55,7 @@ class ExchangePolicy:
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # the rule's settings for the next step
         self.rate = RateFactor(self.rule_state, config.gain)
+        self.look_ahead = LookAhead(layout)
         self.steps = 0
         self._is_paused = False
         self._run_start: tuple[int, float] | None = None  # steps and progress when training started or resumed
@@ -167,6 +169,7 @@ class ExchangePolicy:
         """Run the rule after `steps` more optimizer steps. It may change x, and `controls` is recomputed."""
         self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
+        self.look_ahead.on_steps(x, steps, self.controls.look_ahead if self.layout.tensors else 0.0)
         self._estimate_run_length(progress)
         self.outliers.period = self._low_rank_outliers.period = min(self.steps, self.rule_state.measured.period)
         progress = min(1.0, progress)
@@ -208,6 +211,7 @@ class ExchangePolicy:
         """Record a training loss, and return whether recent updates were reverted in x and `ref`."""
         has_reverted = self._low_rank_trust.on_own_loss(loss, x) | self.trust.on_own_loss(loss, x, ref)
         if has_reverted:
+            self.look_ahead.forget()
             self._rule.reset(self.rule_state)
         return has_reverted
 
@@ -249,6 +253,7 @@ class ExchangePolicy:
         self.trust.forget_updates()
         self._low_rank_trust.forget_updates()
         self._rule.reset(self.rule_state)
+        self.look_ahead.forget()
         self.rate.on_new_model()
         self._is_paused = False
         self.trust.is_training = self._low_rank_trust.is_training = True
@@ -257,6 +262,7 @@ class ExchangePolicy:
     def on_pause(self) -> None:
         """Stop passing updates to the rule: without training steps, they carry no information about the data."""
         self._is_paused = True
+        self.look_ahead.forget()
         self.trust.is_training = self._low_rank_trust.is_training = False
 
     # -- Checkpoints ---------------------------------------------------------------------------------

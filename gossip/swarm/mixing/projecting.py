@@ -161,7 +161,10 @@ class LowRankExchanges:
         end = -(-span.stop // BLOCK)
         rows = x.reshape(-1, BLOCK)[first:end]
         rows_before = rows.copy() if policy.judges_low_rank else None
-        with policy.rule_state.measured.recording_changes(x, slice(first, end)):
+        with (
+            policy.rule_state.measured.recording_changes(x, slice(first, end)),
+            policy.look_ahead.leaving_out(slice(first, end), x),
+        ):
             with self._store.variances.widened(x):
                 subspace.add(x, update)
             if rows_before is None:

@@ -11,7 +11,8 @@ A node waits for the blocks of a streamed model to be copied (pipeline.py). So i
 
 The responder moves its blocks half way towards the offered values, and sends that update back as the answer. The
 offerer subtracts the same update exactly once, even if the answer is late. The sum of the two models therefore does not
-change. Before averaging a block, each node applies its outer momentum to the block (rule/outer_momentum.py).
+change. Before averaging a block, each node applies its outer momentum to the block (rule/outer_momentum.py). On a slow
+link, the values that the two compare lie a few steps ahead (rule/look_ahead.py).
 
 Three components take part. The *codec* compresses the messages and computes the update. The *defence* rejects some or
 all of a harmful update. The *update rule* observes the accepted part, and scores the blocks for the next offer by their
@@ -28,7 +29,8 @@ This module uses no sockets or clocks, and identifies a peer by its public key. 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
@@ -217,7 +219,7 @@ class Replica:
             return None
         blocks = open_offer.blocks
         offer = None
-        with self.store.open(blocks, choice.with_moments, choice.copy, keeps_copy=True) as moments:
+        with self._open(blocks, choice.with_moments, choice.copy, keeps_copy=True) as moments:
             self._apply_outer_momentum(blocks, is_own_offer=True)
             # Measure the drift again: the value from `_choose` may be outdated, or only an estimate.
             self.coder.measure(self.store.x, self._drift, blocks)
@@ -268,7 +270,8 @@ class Replica:
 
     def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> AnyOffer:
         make_offer = self.coder.compact_offer if is_compact else self.coder.offer
-        return make_offer(self.store.x, blocks, bits, moments)
+        with self.policy.look_ahead.ahead(blocks, self.store.x):
+            return make_offer(self.store.x, blocks, bits, moments)
 
     def encode_offer(self, offer: Outgoing[AnyOffer]) -> Encoded:
         return attach_to(offer.projections, self.coder.encode_offer(offer.part))
@@ -324,7 +327,7 @@ class Replica:
         for own in filter(None, map(self._open_offers.get, crossing)):
             if own.blocks[0] <= blocks[-1] and blocks[0] <= own.blocks[-1]:
                 is_left_unchanged |= find_blocks(own.blocks, blocks)[1]
-        with self.store.open(blocks, with_moments and offer.part.momentum is not None, copy) as moments:
+        with self._open(blocks, with_moments and offer.part.momentum is not None, copy) as moments:
             self._apply_outer_momentum(blocks)
             own_projections = None if peer_projections is None else peer_projections.subspace.project(self.store.x)
             answer, stats = self._answer_blocks(offer.part, is_left_unchanged, moments, peer)
@@ -343,7 +346,8 @@ class Replica:
             self.coder.measure(x, self._drift, blocks)
             self._defence.on_own_drift(blocks, self._drift)
         with self.store.variances.widened(x):
-            applied = self.coder.respond(x, offer, is_left_unchanged)
+            with self.policy.look_ahead.ahead(blocks, x, self.store.ref):
+                applied = self.coder.respond(x, offer, is_left_unchanged)
             # Even if we refuse to move towards a distrusted peer, the peer must still move towards us. Otherwise its
             # model could never recover.
             peer_update = applied
@@ -410,7 +414,7 @@ class Replica:
         copy, open_offer.copy = open_offer.copy, None
         self.give_up(exchange_id)
         self.policy.rule_state.round_trip = self.policy.steps - self._open_offers.pop(exchange_id).step
-        with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late, copy) as moments:
+        with self._open(offered.blocks, answer.part.momentum is not None and not is_late, copy) as moments:
             stats = self._apply_blocks(offered, answer.part, moments, peer)
         self.projecting.apply(exchange_id, answer.projections, stats, peer, is_late)
         if stats.replaced_blocks:
@@ -460,9 +464,21 @@ class Replica:
 
     # -- Both sides: outer momentum and bookkeeping --------------------------------------------------
 
+    @contextmanager
+    def _open(
+        self, blocks: Blocks, with_moments: bool, copy: Copy | None, keeps_copy: bool = False
+    ) -> Iterator[Moments]:
+        """Open blocks in the store, for changes that are no steps of this member."""
+        with (
+            self.policy.look_ahead.leaving_out(blocks, self.store.x),
+            self.store.open(blocks, with_moments, copy, keeps_copy) as moments,
+        ):
+            yield moments
+
     def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
         self._mixed_at[mixed] = self.counts.exchanges
         self._drift[mixed] = 0.0
+        self.policy.look_ahead.on_averaged(mixed)
         self._last_partner_tags[mixed] = peer_tag(update.peer)
         self.outer_momentum.on_update(update.blocks, update.levels, update.scales, self.policy.controls.repeated_share)
         self.downloads.on_mixed(mixed)

@@ -1,0 +1,138 @@
+"""Tests that members on a slow link average where their models are heading, and that nothing else changes."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+
+from gossip.codec import Float32, Lattice
+from gossip.codec.projections import Tensor
+from gossip.kernels.blocks import BLOCK
+from gossip.rule import Rule
+from gossip.swarm.mixing.array_store import ArrayStore
+from gossip.swarm.mixing.config import PolicyConfig
+from gossip.swarm.mixing.replica import Replica, exchange
+
+ROWS = 16
+SIZE = ROWS * BLOCK
+SLOW = {"budget": 0.1, "with_projections": False}
+norm = np.linalg.norm
+
+
+class Member:
+    """Takes random steps with momentum. Its last block is a buffer."""
+
+    def __init__(self, seed: int, momentum: float = 0.9, budget: float = 0.1, **settings: object) -> None:
+        self.x = np.ones(SIZE, np.float32)
+        store = ArrayStore(self.x, tensors=[Tensor(0, ROWS, BLOCK)], buffers=[slice(SIZE - BLOCK, SIZE)])
+        self.replica = Replica(store, seed, PolicyConfig(rule=Rule(**{"codec": Float32()} | settings)))
+        self.replica.policy.rule_state.budget = budget
+        self.look_ahead = self.replica.policy.look_ahead
+        self.velocity = np.zeros(SIZE, np.float32)
+        self._momentum = momentum
+        self._rng = np.random.default_rng(seed)
+        self.step(60)
+
+    def step(self, times: int = 1, interval: int = 1) -> None:
+        for _ in range(times):
+            for _ in range(interval):
+                self.velocity = self._momentum * self.velocity + 1e-4 * self._rng.standard_normal(SIZE, np.float32)
+                self.x += self.velocity
+            self.replica.policy.on_steps(self.x, interval, 0.0)
+
+
+def gap(first: Member, second: Member, steps_ahead: float) -> np.ndarray:
+    """Return the difference of the trained values, if both members repeated their last step so many times."""
+    return (first.x - second.x + steps_ahead * (first.velocity - second.velocity))[:-BLOCK]
+
+
+@pytest.mark.parametrize(("momentum", "expected"), [(0.0, 0.0), (0.5, 1.0), (0.8, 4.0), (0.95, 7.0), (-0.5, 0.0)])
+def test_member_looks_as_far_ahead_as_its_momentum_will_carry_it(momentum: float, expected: float) -> None:
+    assert Member(1, momentum).look_ahead.steps == pytest.approx(expected, rel=0.05, abs=0.02)
+
+
+def test_steps_that_are_reported_together_are_not_taken_for_one() -> None:
+    first, second = Member(1, 1.0), Member(2, 1.0)
+    for member in first, second:
+        member.step(10, interval=3)
+    exchange(first.replica, second.replica, 1.0, **SLOW)
+    assert norm(gap(first, second, 7)) < 0.2 * norm(gap(first, second, 0))
+
+
+@pytest.mark.parametrize(("codec", "left"), [(Float32(), 0.01), (Lattice(), 0.5)])
+def test_members_meet_where_they_are_heading_and_keep_their_sum(codec: object, left: float) -> None:
+    first, second = Member(1, codec=codec), Member(2, codec=codec)
+    total = first.x + second.x
+    exchange(first.replica, second.replica, 1.0, bits=8, **SLOW)
+    assert norm(gap(first, second, 7)) < left * norm(gap(first, second, 0))
+    np.testing.assert_allclose(first.x + second.x, total, atol=1e-6)
+    np.testing.assert_allclose(second.replica.store.ref, second.x, atol=1e-6)
+
+
+def test_buffers_are_averaged_where_they_are() -> None:
+    first, second = Member(1), Member(2)
+    exchange(first.replica, second.replica, 1.0, **SLOW)
+    np.testing.assert_allclose(first.x[-BLOCK:], second.x[-BLOCK:], atol=1e-6)
+
+
+@pytest.mark.parametrize("settings", [{"budget": math.inf}, {"look_ahead": 0}])
+def test_fast_link_or_the_setting_leaves_plain_averaging(settings: dict[str, float]) -> None:
+    first, second = Member(1, **settings), Member(2, **settings)
+    exchange(first.replica, second.replica, 1.0, with_projections=False)
+    np.testing.assert_allclose(first.x, second.x, atol=1e-6)
+
+
+def test_block_that_was_just_averaged_looks_ahead_little() -> None:
+    first, second = Member(1), Member(2)
+    exchange(first.replica, second.replica, 1.0, **SLOW)
+    for member in first, second:
+        member.step()
+    exchange(first.replica, second.replica, 1.0, **SLOW)
+    assert norm(gap(first, second, 0.6)) < 0.01 * norm(gap(first, second, 7))
+
+
+@pytest.mark.parametrize("with_projections", [False, True])
+def test_what_exchanges_change_is_not_taken_for_a_step(with_projections: bool) -> None:
+    first, second = Member(1), Member(2)
+    for member in first, second:
+        member.replica.policy.controls = member.replica.policy.controls._replace(rank=3)
+    exchanged = exchange(first.replica, second.replica, 0.5, budget=10.0, with_projections=with_projections)
+    assert exchanged.offer.startswith(b"\xff" * 4) == with_projections
+    blocks = np.arange(ROWS - 1, dtype=np.int32)
+    for member in first, second:
+        member.step()
+        before = member.x.copy()
+        with member.look_ahead.ahead(blocks, member.x):
+            shift = (member.x - before).reshape(ROWS, BLOCK)[blocks]
+        velocity = member.velocity.reshape(ROWS, BLOCK)[blocks]
+        assert ((shift * velocity).sum(1) > 0.999 * norm(shift, axis=1) * norm(velocity, axis=1)).all()
+
+
+@pytest.mark.parametrize("value", [-1.0, math.inf, math.nan])
+def test_block_that_the_loop_has_replaced_is_not_moved_ahead(value: float) -> None:
+    member = Member(1)
+    member.x[:BLOCK] = value
+    member.look_ahead.on_steps(member.x, 1, 7.0)
+    member.look_ahead.steps = 7.0
+    before = member.x.copy()
+    with member.look_ahead.ahead(np.arange(2, dtype=np.int32), member.x):
+        np.testing.assert_array_equal(member.x, before)
+    np.testing.assert_array_equal(member.x, before)
+
+
+def test_offer_leaves_the_model_exactly_as_it_was() -> None:
+    member = Member(1)
+    before = member.x.copy()
+    assert member.replica.offer(1, 1.0, **SLOW)
+    np.testing.assert_array_equal(member.x, before)
+
+
+@pytest.mark.parametrize("event", ["on_pause", "on_new_state"])
+def test_member_that_pauses_or_gets_another_model_forgets_its_step(event: str) -> None:
+    first, second = Member(1), Member(2)
+    for member in first, second:
+        getattr(member.replica.policy, event)()
+    exchange(first.replica, second.replica, 1.0, **SLOW)
+    np.testing.assert_allclose(first.x, second.x, atol=1e-6)
