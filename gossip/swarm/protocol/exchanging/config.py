@@ -93,7 +93,7 @@ class CongestionConfig:
     burst_max_s: float = 0.5
     # Size of the first exchanges, and the smallest exchange size into which a congestion window is divided. Smaller
     # exchanges would consist largely of headers.
-    small_exchange_bytes: int = 2_048
+    small_exchange_bytes: int = 4_096
     # The initial congestion window, which takes 0.25 s at 1 Mbit/s. A larger window immediately builds up a queue, and
     # a smaller window starts slowly.
     window_first_bytes: int = 32_768

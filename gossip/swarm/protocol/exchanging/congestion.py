@@ -81,7 +81,7 @@ class CongestionWindow:
             is_queue_empty = max(self._recent_delays) < config.clear_share * self._target_s
             self._busy_at = self._busy_at if is_queue_empty and not is_over_half_in_flight else now
             self.is_congested = now - self._busy_at < config.memory_s
-            growth = self.bytes if is_queue_empty else config.window_min_bytes
+            growth = self.bytes if is_queue_empty else min(self.bytes, config.small_exchange_bytes)
             if not is_over_half_in_use:
                 growth = 0.0
             excess = min(1.0, max(0.0, queue_s / self._target_s - 1))
