@@ -7,10 +7,12 @@ import math
 import numpy as np
 import pytest
 
+import gossip.arrays
 from gossip.codec import Float32, Lattice
 from gossip.codec.projections import Tensor
 from gossip.kernels.blocks import BLOCK
 from gossip.rule import Rule
+from gossip.rule.look_ahead import LookAhead
 from gossip.swarm.mixing.array_store import ArrayStore
 from gossip.swarm.mixing.config import PolicyConfig
 from gossip.swarm.mixing.replica import Replica, exchange
@@ -29,6 +31,7 @@ class Member:
         store = ArrayStore(self.x, tensors=[Tensor(0, ROWS, BLOCK)], buffers=[slice(SIZE - BLOCK, SIZE)])
         self.replica = Replica(store, seed, PolicyConfig(rule=Rule(**{"codec": Float32()} | settings)))
         self.replica.policy.rule_state.budget = budget
+        self.replica.policy.may_look_ahead = True
         self.look_ahead = self.replica.policy.look_ahead
         self.velocity = np.zeros(SIZE, np.float32)
         self._momentum = momentum
@@ -136,3 +139,20 @@ def test_member_that_pauses_or_gets_another_model_forgets_its_step(event: str) -
         getattr(member.replica.policy, event)()
     exchange(first.replica, second.replica, 1.0, **SLOW)
     np.testing.assert_allclose(first.x, second.x, atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("upload_bytes_per_s", [50_000, math.inf])
+def test_loop_looks_ahead_only_on_a_slow_link(upload_bytes_per_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    distances = [0.0]
+    ahead = LookAhead.ahead
+    monkeypatch.setattr(LookAhead, "ahead", lambda self, *rest: distances.append(self.steps) or ahead(self, *rest))
+
+    def member(number: int) -> tuple[object, ...]:
+        direction = 1e-3 * np.random.default_rng(number).standard_normal(100_000, np.float32)
+        return np.ones(direction.size, np.float32), lambda x, _: x + direction, lambda _: 1.0
+
+    link = {"upload_bytes_per_s": upload_bytes_per_s, "step_s": 0.05}
+    gossip.arrays.simulate(member, members=2, steps=120, scaling="none", seed=1, together=True, **link)
+    # The median, since the first congestion window limits a fast link too.
+    assert len(distances) > 10 and np.median(distances) == (7.0 if upload_bytes_per_s < math.inf else 0.0)
