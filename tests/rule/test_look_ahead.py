@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -143,7 +144,9 @@ def test_member_that_pauses_or_gets_another_model_forgets_its_step(event: str) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("upload_bytes_per_s", [50_000, math.inf])
-def test_loop_looks_ahead_only_on_a_slow_link(upload_bytes_per_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_looks_ahead_only_on_a_slow_link(
+    upload_bytes_per_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     distances = [0.0]
     ahead = LookAhead.ahead
     monkeypatch.setattr(LookAhead, "ahead", lambda self, *rest: distances.append(self.steps) or ahead(self, *rest))
@@ -152,7 +155,7 @@ def test_loop_looks_ahead_only_on_a_slow_link(upload_bytes_per_s: float, monkeyp
         direction = 1e-3 * np.random.default_rng(number).standard_normal(100_000, np.float32)
         return np.ones(direction.size, np.float32), lambda x, _: x + direction, lambda _: 1.0
 
-    link = {"upload_bytes_per_s": upload_bytes_per_s, "step_s": 0.05}
+    link = {"upload_bytes_per_s": upload_bytes_per_s, "step_s": 0.05, "folder": tmp_path}
     gossip.arrays.simulate(member, members=2, steps=120, scaling="none", seed=1, together=True, **link)
     # The median, since the first congestion window limits a fast link too.
     assert len(distances) > 10 and np.median(distances) == (7.0 if upload_bytes_per_s < math.inf else 0.0)
