@@ -43,7 +43,7 @@ class GainConfig:
     movement_max: float = 0.05
     # With rare exchanges the movement is measured over more steps, and Adam's may grow with this power of their number.
     # At 0, a slow link allows no gain for most of a run. At 1, a transformer at a tuned rate ends 3 % worse than its
-    # recipe. With SGD, this power would cost a convnet over a point of accuracy.
+    # recipe. It ends as much worse at this power without looking ahead, and a convnet with SGD loses over a point.
     adam_movement_power: float = 0.6
     # A further member then counts less, by this power. At 0, two members at a tuned rate end 2 % worse on a slow link.
     adam_worth_power: float = 0.4

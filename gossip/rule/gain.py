@@ -16,8 +16,9 @@ to reduce each other's noise:
 
 Without Adam, the worth has n - (n - 1) f in place of its first n. That matters for two members with large batches.
 With Adam, the worth is at most 1 + (k - 1) / w^0.4, where the period makes the movement's window w times as long.
-Adam's gain is then raised by up to min(n, 1 + heterogeneity), as far as movement and rise allow. Under outer
-momentum mu, its bounds n and r(n)^2 are divided by sqrt(1 - mu), up to their values for k.
+Adam's gain is then raised by up to min(n, 1 + heterogeneity), as far as movement and rise allow. If exchanges look
+ahead, its movement limit is w^0.6 times as high, and with outer momentum mu, its bounds n and r(n)^2 are divided by
+sqrt(1 - mu), up to their values for k.
 
 AdaScale takes r for both, which wastes time if the recipe's rate is low. A gain above r helps less than in proportion,
 so only its root counts. These powers are empirical.
@@ -48,6 +49,7 @@ class Situation(NamedTuple):
     top_weight: float = 1.0  # the largest weight of any member's data, if the gain has to leave room for that
     rise: float = math.inf  # see `risen`
     outer_momentum: float = 0.0  # mu, see outer_momentum.py
+    looks_ahead: bool = False  # see look_ahead.py
 
 
 class Gain(NamedTuple):
@@ -65,9 +67,10 @@ def decide(situation: Situation, config: GainConfig = GAIN) -> Gain:
     power = 1 + situation.is_adam * config.adam_extra_power * (1 - situation.progress)
     allowed_movement = config.movement_max * (1 + config.short_run_steps / situation.run_steps)
     window = _longer_window(situation.period, config)
-    allowed_movement *= window ** (situation.is_adam * config.adam_movement_power)
-    # The rule shortens Adam's steps by this factor under outer momentum. Rare exchanges bound only what remains.
-    shortening = math.sqrt(1 - situation.outer_momentum) if situation.is_adam else 1.0
+    shortening = 1.0
+    if situation.is_adam and situation.looks_ahead:  # only such members bear more than the bounds allow otherwise
+        allowed_movement *= window**config.adam_movement_power
+        shortening = math.sqrt(1 - situation.outer_momentum)  # of its steps, by the rule
 
     def bound_of(law: Callable[[float], float]) -> float:
         return min(law(close) / shortening, law(situation.members))

@@ -12,6 +12,7 @@ from gossip.rule.gain import Gain, Situation, decide
 from gossip.rule.signal import Signal, pair_interval, sample_stride
 
 NOISY = Situation(members=4, period=1.0, signal_share=0.0)
+AHEAD = {"looks_ahead": True}
 
 
 @pytest.mark.parametrize(
@@ -31,13 +32,14 @@ NOISY = Situation(members=4, period=1.0, signal_share=0.0)
         ({"recipe_steps": 192}, Gain(4, 2.25, "members")),
         ({"is_adam": True}, Gain(8, 4, "members")),
         ({"is_adam": True, "progress": 1.0}, Gain(4, 4, "members")),
-        ({"is_adam": True, "progress": 1.0, "outer_momentum": 0.75}, Gain(4, 4, "members")),
-        ({"is_adam": True, "period": 160.0, "outer_momentum": 0.75}, Gain(2, 5**0.25, "exchanges")),
-        ({"is_adam": True, "outer_momentum": 0.75, "movement": 0.025}, Gain(2, 2, "movement")),
-        ({"period": 160.0, "outer_momentum": 0.75}, Gain(1, 5**0.25, "exchanges")),
-        ({"period": 9.0, "movement": 0.025}, Gain(2, 2, "movement")),
+        ({"is_adam": True, "progress": 1.0, "outer_momentum": 0.75, **AHEAD}, Gain(4, 4, "members")),
+        ({"is_adam": True, "period": 160.0, "outer_momentum": 0.75, **AHEAD}, Gain(2, 5**0.25, "exchanges")),
+        ({"is_adam": True, "outer_momentum": 0.75, **AHEAD, "movement": 0.025}, Gain(2, 2, "movement")),
+        ({"period": 160.0, "outer_momentum": 0.75, **AHEAD}, Gain(1, 5**0.25, "exchanges")),
+        ({"period": 9.0, "movement": 0.025, **AHEAD}, Gain(2, 2, "movement")),
+        ({"is_adam": True, "period": 9.0, "movement": 0.025}, Gain(2, 2, "movement")),
         ({"is_adam": True, "members": 2, "period": 25.0, "progress": 1.0}, Gain(2, 1 + 4**-0.4, "members")),
-        ({"is_adam": True, "period": 9.0, "movement": 0.025}, Gain(2 * 2**0.6, 2 * 2**0.6, "movement")),
+        ({"is_adam": True, "period": 9.0, "movement": 0.025, **AHEAD}, Gain(2 * 2**0.6, 2 * 2**0.6, "movement")),
         ({"is_adam": True, "heterogeneity": 1.0}, Gain(16, 2, "members")),
         ({"is_adam": True, "heterogeneity": 1.0, "movement": 0.005}, Gain(10, 2, "movement")),
         ({"is_adam": True, "heterogeneity": 1.0, "members": 1}, Gain(1, 1, "members")),

@@ -56,6 +56,7 @@ class _Pace:
     step_s: float  # with the time that exchanges take from a step
     step_bytes: float
     period: float  # see rule/gain.py
+    looks_ahead: bool
 
 
 def predict(look: Look, outlook: Outlook, members: int, link: Link) -> Prediction:
@@ -63,12 +64,12 @@ def predict(look: Look, outlook: Outlook, members: int, link: Link) -> Predictio
     if members == 1:
         return Prediction(look.total_steps * (1 - look.progress) * outlook.step_s, 0.0)
     pace = _predict_pace(look, outlook, members, link)
-    steps = _steps_of_each(look, outlook, members, pace.period)
+    steps = _steps_of_each(look, outlook, members, pace)
     final = _final_averaging(look, members, link, steps * pace.step_s)
     return Prediction(steps * pace.step_s + final.seconds, steps * pace.step_bytes + final.bytes_sent)
 
 
-def _steps_of_each(look: Look, outlook: Outlook, members: int, period: float) -> float:
+def _steps_of_each(look: Look, outlook: Outlook, members: int, pace: _Pace) -> float:
     """Return the steps that each member makes until the run is over."""
     total, progress = look.total_steps, look.progress
     if not (look.can_skip_steps and look.scales_rate):
@@ -79,14 +80,15 @@ def _steps_of_each(look: Look, outlook: Outlook, members: int, period: float) ->
         share += (1 - share) * math.exp(-steps / GAIN.pair_interval_min / GAIN.memory_pairs * 2)  # it begins at 1
         situation = gain.Situation(
             members=members,
-            period=period,
+            period=pace.period,
             signal_share=share,
             progress=progress,
             is_adam=look.is_adam,
-            movement=outlook.movement_at(progress * total, members, period),
+            movement=outlook.movement_at(progress * total, members, pace.period),
             run_steps=steps / (progress - look.progress) if steps else total,
             recipe_steps=total,
             rise=rise,
+            looks_ahead=pace.looks_ahead,
         )
         decided = gain.decide(situation)
         held_share = share / pair_interval(int(steps))  # a held step loses its signal (loop/sync/gradient_pairs.py)
@@ -150,7 +152,8 @@ def _predict_pace(look: Look, outlook: Outlook, members: int, link: Link) -> _Pa
         budget = controller.time_budget(0.0, look.scales_rate, is_streamed)
         step_s = outlook.step_s + min(delay_s, budget * step_s)
     period = 1 / (2 * exchanges * blocks) + latency_s // step_s
-    return _Pace(step_s, exchanges * exchange_bytes + min(link.bytes_per_s, control_bytes_per_s) * step_s, period)
+    step_bytes = exchanges * exchange_bytes + min(link.bytes_per_s, control_bytes_per_s) * step_s
+    return _Pace(step_s, step_bytes, period, looks_ahead=decision.is_bandwidth_limited and not is_streamed)
 
 
 def _final_averaging(look: Look, members: int, link: Link, run_s: float) -> Prediction:

@@ -119,7 +119,8 @@ class RateFactor:
             heterogeneity=controls.heterogeneity if swarm.counts_worth else 0.0,
             top_weight=max(1.0, swarm.top_weight) if swarm.counts_worth else 1.0,
             rise=self.rise,
-            outer_momentum=controls.outer_momentum if swarm.is_applied else 0.0,
+            outer_momentum=controls.outer_momentum,
+            looks_ahead=swarm.is_applied and controls.look_ahead > 0,
         )
         self.decided = decide(situation, self._config)
         state.gain = self.decided.gain

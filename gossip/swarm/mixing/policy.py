@@ -52,13 +52,13 @@ class ExchangePolicy:
         # Low-rank updates differ from block updates in norm and effect, so they have separate statistics.
         self._low_rank_trust = Trust(config.trust, statistics, seed + 1)
         self._has_common_samples = False
+        # A trainer sets this if `on_steps` gets its whole model, and can afford two more passes over it. They would
+        # take a fifth of the built-in trainer's step with an MLP.
+        self.may_look_ahead = False
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # the rule's settings for the next step
         self.rate = RateFactor(self.rule_state, config.gain)
         self.look_ahead = LookAhead(layout)
-        # A trainer sets this if `on_steps` gets its whole model, and can afford two more passes over it. They would
-        # take a fifth of the built-in trainer's step with an MLP.
-        self.may_look_ahead = False
         self.steps = 0
         self._is_paused = False
         self._run_start: tuple[int, float] | None = None  # steps and progress when training started or resumed
@@ -172,7 +172,7 @@ class ExchangePolicy:
         """Run the rule after `steps` more optimizer steps. It may change x, and `controls` is recomputed."""
         self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
-        self.look_ahead.on_steps(x, steps, self.controls.look_ahead if self.may_look_ahead else 0.0)
+        self.look_ahead.on_steps(x, steps, self.controls.look_ahead)
         self._estimate_run_length(progress)
         self.outliers.period = self._low_rank_outliers.period = min(self.steps, self.rule_state.measured.period)
         progress = min(1.0, progress)
@@ -200,7 +200,7 @@ class ExchangePolicy:
                 f"a rate of 0 or more, a rank from 0 to {RANK_MAX}, and an outer momentum and a logit adjustment "
                 "from 0 to below 1"
             )
-        return controls
+        return controls if self.may_look_ahead or not controls.look_ahead else controls._replace(look_ahead=0.0)
 
     def set_rate_scale(self, swarm: SetRateScale) -> None:
         self.rate.swarm = swarm
