@@ -34,7 +34,7 @@ def test_large_model_gains_nothing_at_home_and_stays_within_its_link() -> None:
     plan = plan_program(make_look(values=300_000_000, is_streamed=True))
     room, _, homes = plan["links"]
     assert room["by_members"][0]["speed_up"] > 1.3 and room["members_that_pay"] > 1
-    assert homes["by_members"][0]["speed_up"] < 1.05 and homes["members_that_pay"] == 1
+    assert homes["by_members"][0]["speed_up"] < 1 and homes["members_that_pay"] == 1
     for link in plan["links"]:
         assert all(row["bytes_sent"] <= 1.001 * row["seconds"] * link["bytes_per_s"] for row in link["by_members"])
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from gossip.swarm.protocol.interface.messages import SHORT_KEY_BYTES, MeanState, SliceRequest
 
-FINE_BITS, COARSE_BITS = 8, 3  # per value
+FINE_BITS, COARSE_BITS = 8, 4  # per value
 FINE_TIME_SHARE = 0.01  # the fine bits are used unless they lengthen the run by more than this share
 # Slices are so small that all which a member may have to send at once take this long, and delay its probes no more.
 QUEUE_S = 2.0
