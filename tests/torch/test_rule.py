@@ -122,7 +122,8 @@ def test_pytorch_loop_matches_built_in_trainer(optimizer: str, rate: float, monk
     """
     monkeypatch.setattr("gossip.loop.sync.model_sync.SECOND_MOMENTS_EVERY", 1)
     monkeypatch.setattr("gossip.rule.low_rank.Group", UnquantizedGroup)
-    monkeypatch.setattr("gossip.rule.rule.PERIOD_RAMP_STEPS", (2, 8))  # so that these exchanges count as rare
+    for name in "PERIOD_RAMP_STEPS", "ADAM_PERIOD_RAMP_STEPS":
+        monkeypatch.setattr(f"gossip.rule.rule.{name}", (2, 8))  # so that these exchanges count as rare
     # Makes the quantization of outer momentum negligible.
     monkeypatch.setattr("gossip.rule.outer_momentum.LEVEL_MAX", 2**30)
     images = np.random.default_rng(1).integers(0, 128, (200, 28, 28, 1), np.uint8)
