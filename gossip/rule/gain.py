@@ -15,10 +15,11 @@ to reduce each other's noise:
             but at least 1, and no more than `worth_for_length`
 
 Without Adam, the worth has n - (n - 1) f in place of its first n. That matters for two members with large batches.
-With Adam, the worth is at most 1 + (k - 1) / w^0.4, where the period makes the movement's window w times as long.
-Adam's gain is then raised by up to min(n, 1 + heterogeneity), as far as movement and rise allow. If exchanges look
-ahead, its movement limit is w^0.6 times as high, and with outer momentum mu, its bounds n and r(n)^2 are divided by
-sqrt(1 - mu), up to their values for k.
+With Adam, the gain is then raised by up to min(n, 1 + heterogeneity), as far as movement and rise allow.
+
+Adam bears a higher gain while exchanges look ahead. If the period makes the movement's window w times as long, its
+limit is w^0.6 times as high, and the worth at most 1 + (k - 1) / w^0.4. With outer momentum mu, the bounds n and r(n)^2
+are divided by sqrt(1 - mu), up to their values for k.
 
 AdaScale takes r for both, which wastes time if the recipe's rate is low. A gain above r helps less than in proportion,
 so only its root counts. These powers are empirical.
@@ -66,10 +67,11 @@ def decide(situation: Situation, config: GainConfig = GAIN) -> Gain:
     close = _averaged_members(situation, config.drift_period)
     power = 1 + situation.is_adam * config.adam_extra_power * (1 - situation.progress)
     allowed_movement = config.movement_max * (1 + config.short_run_steps / situation.run_steps)
-    window = _longer_window(situation.period, config)
-    shortening = 1.0
+    shortening, worth_max = 1.0, math.inf
     if situation.is_adam and situation.looks_ahead:  # only such members bear more than the bounds allow otherwise
+        window = _longer_window(situation.period, config)
         allowed_movement *= window**config.adam_movement_power
+        worth_max = 1 + (situation.members - 1) / window**config.adam_worth_power
         shortening = math.sqrt(1 - situation.outer_momentum)  # of its steps, by the rule
 
     def bound_of(law: Callable[[float], float]) -> float:
@@ -91,9 +93,7 @@ def decide(situation: Situation, config: GainConfig = GAIN) -> Gain:
     all_machines = _machines(_averaged_members(situation, config.noise_period), share, situation.speed)
     # SGD's rate is often as high as the signal bears, so a further member counts for at most its share of noise.
     useful = close if situation.is_adam else close - max(0.0, close - max(1.0, situation.speed)) * high_share
-    worth = min(useful, gain, math.sqrt(gain * machines)) * math.sqrt(all_machines / machines)
-    if situation.is_adam:  # even two members lose by averaging rarely, although both are `close`
-        worth = min(worth, 1 + (situation.members - 1) / window**config.adam_worth_power)
+    worth = min(worth_max, min(useful, gain, math.sqrt(gain * machines)) * math.sqrt(all_machines / machines))
     # Non-IID members undo a part of each other's steps.
     worth /= 1 + config.non_iid_discount * situation.heterogeneity**2
     worth = min(worth / reserved, worth_for_length(situation.recipe_steps, config))

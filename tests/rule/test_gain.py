@@ -38,7 +38,7 @@ AHEAD = {"looks_ahead": True}
         ({"period": 160.0, "outer_momentum": 0.75, **AHEAD}, Gain(1, 5**0.25, "exchanges")),
         ({"period": 9.0, "movement": 0.025, **AHEAD}, Gain(2, 2, "movement")),
         ({"is_adam": True, "period": 9.0, "movement": 0.025}, Gain(2, 2, "movement")),
-        ({"is_adam": True, "members": 2, "period": 25.0, "progress": 1.0}, Gain(2, 1 + 4**-0.4, "members")),
+        ({"is_adam": True, "members": 2, "period": 25.0, "progress": 1.0, **AHEAD}, Gain(2, 1 + 4**-0.4, "members")),
         ({"is_adam": True, "period": 9.0, "movement": 0.025, **AHEAD}, Gain(2 * 2**0.6, 2 * 2**0.6, "movement")),
         ({"is_adam": True, "heterogeneity": 1.0}, Gain(16, 2, "members")),
         ({"is_adam": True, "heterogeneity": 1.0, "movement": 0.005}, Gain(10, 2, "movement")),
