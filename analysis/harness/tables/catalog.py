@@ -304,12 +304,13 @@ TIME_TO_LOSS = Benchmark(
         for label, case in {
             "gossip": {"method": "gossip", "overlaps": True},
             **{f"{name}, {mode}": case | MODES[mode] for name, case in ROUND_METHODS.items() for mode in MODES},
+            "DiLoCo, overlapped": ROUND_METHODS["DiLoCo"] | MODES["overlapped"] | {"bits": 0.125},  # only this column
             "DDP": {"method": "all-reduce", "bits": 0, "rate_factor": 2},
             "DDP with AdaScale": {"method": "adascale", "bits": 0, "rate_factor": 1},
         }.items()
     },
     columns={
-        "0.025 bits": Column({"bits": 0.025, "method": "gossip"}, time_to_loss, ".2f"),
+        "0.025 bits": Column({"bits": 0.025, "overlaps": True}, time_to_loss, ".2f"),
         "0.125 bits": Column({"bits": 0.125}, time_to_loss, ".2f"),
         "1 bit": Column({"bits": 1, "method": "gossip"}, time_to_loss, ".2f"),
         "free link": Column({"bits": 0, "overlaps": None}, time_to_loss, ".2f"),  # None excludes all but DDP
