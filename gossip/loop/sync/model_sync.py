@@ -78,7 +78,7 @@ class ModelSync(LoopSteps):
             buffers=model.shared_buffers,
         )
         self.replica = Replica(self.store, seed, policy)
-        self.replica.policy.may_look_ahead = size <= limits.STREAMED_ABOVE
+        self.replica.policy.may_look_ahead = bool(self.store.layout.tensors)
         self.whole = CopiedModel(model, self.mirror, self.lock, lambda: self._must_overwrite)
         self._tensors = model.tensors
         self._has_batch_norm = bool(model.running_variances)
