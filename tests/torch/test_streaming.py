@@ -100,6 +100,8 @@ def make_member(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("gossip.loop.sync.loop_as_trainer.final_outcome", record_weights)
     monkeypatch.setattr("gossip.loop.model.limits.SMALL_MAX", 0)
     monkeypatch.setattr("gossip.loop.model.limits.STREAMED_ABOVE", 0 if request.param == "streamed" else 2**24)
+    # A busy machine makes loopback seem slow, and the final mean would then have fewer bits.
+    monkeypatch.setattr(Plan, "for_link", lambda *_: Plan(bits=FINE_BITS))
     members: list[Member] = []
     yield make
     for member in members:
@@ -153,10 +155,7 @@ def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
 def test_three_members_end_with_identical_models(
     make_member: MakeMember, monkeypatch: pytest.MonkeyPatch, dtype: Any, is_link_slow: bool, error_max: float
 ) -> None:
-    """The bits are prescribed, because a busy machine makes loopback seem slow.
-
-    The mean may lack a member's last step, which is about 1 % of the movement.
-    """
+    """The mean may lack a member's last step, which is about 1 % of the movement."""
     monkeypatch.setattr(Plan, "for_link", lambda *_: Plan(bits=COARSE_BITS if is_link_slow else FINE_BITS))
     first = make_member("a", dtype=dtype).join(steps=120)
     members = first, *(make_member(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
