@@ -87,8 +87,8 @@ class CongestionConfig:
     # sometimes leave the connection idle.
     ours_target_s: float = 0.12
     theirs_target_s: float = 0.3
-    # A node with a streamed model sends all its messages at the end of a step. Its target delay is therefore raised by
-    # the duration of a step, but by no more than this value. A higher value delays probes and other programs'
+    # A node with a streamed model sends all its messages at the end of a step. Its target delay is therefore raised to
+    # the duration of a step, but to no more than this value. A higher value delays probes and other programs'
     # traffic. The messages of longer steps are spread out (spreading.py).
     burst_max_s: float = 0.5
     # Size of the first exchanges, and the smallest exchange size into which a congestion window is divided. Smaller

@@ -158,7 +158,8 @@ class CongestionWindows:
         put_newest(self._peer_windows, peer, window, PEERS_MAX)
         self._min_round_trip_s = min(self._min_round_trip_s, round_trip_s)
         # Jitter grows with the length of a path, and looks like a queue. So the target is at least the one-way delay.
-        tolerated_delay_s = max(self.burst_s, self._min_round_trip_s / 2 - config.ours_target_s)
+        # It is also at least as long as a burst. More would leave the link no busier, and the values staler.
+        tolerated_delay_s = max(0.0, max(self.burst_s, self._min_round_trip_s / 2) - config.ours_target_s)
         peer_delay_s = (
             max(0.0, self.queues.remote_delay_s(peer) - tolerated_delay_s)
             if is_plausible
