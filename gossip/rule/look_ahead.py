@@ -15,115 +15,130 @@ Only the size of an exchange's update changes. The two sides still add opposite 
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import NamedTuple
 
 import numpy as np
 
 from gossip.kernels.blocks import BLOCK
-from gossip.rule.layout import Blocks, Floats, Layout
-from gossip.rule.signal import sample_stride
+from gossip.rule.layout import Blocks, Floats
 
 AGE_SHARE = 0.6  # at 1, a transformer that is averaged every three steps ends far worse
 CORRELATION_MEMORY = 16  # measurements; one held step (loop/sync/gradient_pairs.py) should not end the look-ahead
 
 
-class LookAhead:
-    """Tracks one member's own last step. While that is needed, it takes 8 bytes for each value.
+class Consecutive(NamedTuple):
+    """What two consecutive intervals of steps have changed in the same sample of values, float32[n] each."""
 
-    Its methods take the model `x`, float32[blocks * BLOCK].
+    earlier: Floats
+    later: Floats
+    steps: int  # in the later interval
+
+
+class OwnSteps(ABC):
+    """Tells a member's own steps from what exchanges change. mixing/own_steps.py has one for each kind of model."""
+
+    @abstractmethod
+    def follow(self, x: Floats, steps: int) -> Consecutive | None:
+        """Take note of `steps` more steps, which have led to the rule's values x. Return a new measurement, if any."""
+
+    @abstractmethod
+    def last(self, blocks: Blocks) -> Floats | None:
+        """Return v for open blocks as a new float32[n, BLOCK], which is 0 at untrained values; None if unknown."""
+
+    @abstractmethod
+    def forget(self) -> None:
+        """Free the memory, and do no work until `follow` is called again."""
+
+    def leaving_out(self, blocks: Blocks | slice) -> AbstractContextManager[None]:
+        """Count no change of these blocks within the context as a step."""
+        return nullcontext()
+
+
+class LookAhead:
+    """Decides how far one member's blocks are moved ahead. Without `own_steps`, they never are.
 
     Attributes:
         steps: L for a block of any age.
     """
 
-    def __init__(self, layout: Layout) -> None:
-        self._layout = layout
-        self._sampled = slice(0, None, sample_stride(layout.blocks * BLOCK))
-        self.forget()
+    def __init__(self, blocks: int = 0, own_steps: OwnSteps | None = None) -> None:
+        self.own_steps = own_steps
+        self._averaged_at = np.zeros(blocks, np.int64)
+        self.steps = 0.0
+        self._followed = 0  # the steps since it last forgot
+        self._product = self._square = 0.0  # moving averages, whose quotient is c
 
     def forget(self) -> None:
-        """Free the memory, and look ahead again only after further steps. Call this when x was replaced."""
-        self.steps = 0.0
-        self._previous: Floats | None = None  # x after the last steps, plus what exchanges have changed since
-        self._change: Floats | None = None  # what those steps have changed
-        self._interval = 1  # their number
-        self._ages = np.zeros(0, np.float32)
-        self._product = self._square = 0.0  # moving averages, whose quotient is c
+        """Look ahead again only after further steps. Call this when the model was replaced."""
+        if self.own_steps is not None and self._followed:
+            self.own_steps.forget()
+            self._averaged_at[:] = self._followed = 0
+            self.steps = self._product = self._square = 0.0
 
     def on_steps(self, x: Floats, steps: int, steps_max: float) -> None:
         """Measure what `steps` more steps have changed. With a `steps_max` of 0, nothing is tracked."""
-        if not steps_max:
-            if self._previous is not None:
-                self.forget()
+        if self.own_steps is None or not steps_max:
+            self.forget()
             return
-        if self._previous is None:
-            self._previous, self._change = x.copy(), np.zeros_like(x)
-            self._ages = np.zeros(self._layout.blocks, np.float32)
-            return
-        assert self._change is not None
-        earlier = self._change[self._sampled].astype(np.float64)
-        with np.errstate(invalid="ignore", over="ignore"):  # a loop reports invalid weights itself
-            np.subtract(x, self._previous, out=self._change)
-            repeats = self._expected_repeats(earlier, self._change[self._sampled].astype(np.float64))
-        np.copyto(self._previous, x)
-        self._ages += steps
-        self._interval = steps
-        self.steps = min(steps_max, steps * repeats)
+        self._followed += steps
+        if (changes := self.own_steps.follow(x, steps)) is not None:
+            self.steps = min(steps_max, changes.steps * self._expected_repeats(changes))
 
     def on_averaged(self, blocks: Blocks) -> None:
-        if self._previous is not None:
-            self._ages[blocks] = 0
+        if self._followed:
+            self._averaged_at[blocks] = self._followed
+
+    def leaving_out(self, blocks: Blocks | slice) -> AbstractContextManager[None]:
+        """See `OwnSteps`."""
+        return nullcontext() if self.own_steps is None else self.own_steps.leaving_out(blocks)
+
+    def shift(self, blocks: Blocks, values: Floats) -> Floats | None:
+        """Return L v for open blocks that hold `values`, float32[n, BLOCK] both; None if it is 0 throughout.
+
+        It is 0 where it would exceed the block, which the loop has then replaced.
+        """
+        if self.own_steps is None or not self.steps or (shift := self.own_steps.last(blocks)) is None:
+            return None
+        ages = self._followed - self._averaged_at[blocks]
+        with np.errstate(invalid="ignore", over="ignore"):
+            shift *= np.minimum(self.steps, AGE_SHARE * ages).astype(np.float32)[:, None]
+            shift[~(np.square(shift).sum(1) < np.square(values).sum(1))] = 0.0
+        return shift
 
     @contextmanager
-    def ahead(self, blocks: Blocks, x: Floats, *others: Floats) -> Iterator[None]:
-        """Move these blocks of x, and of other vectors like it, ahead within the context. What it adds remains."""
-        if not self.steps:
+    def ahead(self, blocks: Blocks, rows: Blocks, x: Floats, *others: Floats) -> Iterator[None]:
+        """Move open blocks ahead within the context, in x and in other vectors like it. What it adds remains.
+
+        `rows` are the blocks' positions in these vectors, float32[any * BLOCK].
+        """
+        if not self.steps or (shift := self.shift(blocks, x.reshape(-1, BLOCK)[rows])) is None:
             yield
             return
-        shift = self._shift(blocks, x)
-        all_rows = [vector.reshape(-1, BLOCK) for vector in (x, *others)]
-        all_before = [rows[blocks] for rows in all_rows]
-        for rows, before in zip(all_rows, all_before, strict=True):
-            rows[blocks] = before + shift
+        matrices = [vector.reshape(-1, BLOCK) for vector in (x, *others)]
+        all_before = [matrix[rows] for matrix in matrices]
+        for matrix, before in zip(matrices, all_before, strict=True):
+            matrix[rows] = before + shift
         try:
             yield
         finally:  # in this order, a value that the context has not changed comes back exactly
-            for rows, before in zip(all_rows, all_before, strict=True):
-                rows[blocks] = before + _difference(rows[blocks], before + shift)
+            for matrix, before in zip(matrices, all_before, strict=True):
+                matrix[rows] = before + difference(matrix[rows], before + shift)
 
-    @contextmanager
-    def leaving_out(self, blocks: Blocks | slice, x: Floats) -> Iterator[None]:
-        """Count no change of these blocks of x within the context as a step."""
-        if (previous := self._previous) is None:
-            yield
-            return
-        rows = x.reshape(-1, BLOCK)
-        before = rows[blocks].copy()
-        yield
-        previous.reshape(-1, BLOCK)[blocks] += _difference(rows[blocks], before)
-
-    def _expected_repeats(self, earlier: np.ndarray, later: np.ndarray) -> float:
-        """Update c with samples of two consecutive changes, and return c / (1 - c)."""
-        square = math.sqrt((earlier @ earlier) * (later @ later))
+    def _expected_repeats(self, changes: Consecutive) -> float:
+        """Update c, and return c / (1 - c)."""
+        earlier, later = changes.earlier.astype(np.float64), changes.later.astype(np.float64)
+        with np.errstate(invalid="ignore", over="ignore"):  # a loop reports invalid weights itself
+            square = math.sqrt((earlier @ earlier) * (later @ later))
         if not math.isfinite(square):
             return 0.0
         self._product += (float(earlier @ later) - self._product) / CORRELATION_MEMORY
         self._square += (square - self._square) / CORRELATION_MEMORY
         return max(0.0, self._product) / max(self._square - self._product, 1e-300)
 
-    def _shift(self, blocks: Blocks, x: Floats) -> Floats:
-        """Return L v, float32[n, BLOCK]. It is 0 where it would exceed the block, which was then replaced."""
-        assert self._change is not None
-        factors = np.minimum(self.steps, AGE_SHARE * self._ages[blocks]) / self._interval
-        values = x.reshape(-1, BLOCK)[blocks]
-        with np.errstate(invalid="ignore", over="ignore"):
-            shift: Floats = self._change.reshape(-1, BLOCK)[blocks] * factors[:, None]
-            self._layout.clear_untrained(blocks, shift)
-            shift[~(np.square(shift).sum(1) < np.square(values).sum(1))] = 0.0
-        return shift
 
-
-def _difference(after: Floats, before: Floats) -> Floats:
+def difference(after: Floats, before: Floats) -> Floats:
     """Return `after - before`, which is 0 for an infinite value that has stayed as it was."""
     return np.subtract(after, before, out=np.zeros_like(after), where=after != before)

@@ -7,13 +7,13 @@ The *offerer* and the *responder* see only each other's messages, but this audit
 - if the offerer rejects a part of its update as harmful, each coordinate either cancels or is unchanged;
 - the offerer moves without the responder only if the responder has rated the offerer's model as worse;
 - the responder moves without the offerer only in blocks that it has downloaded at low precision and not yet averaged;
-- a decodable block moves towards the offered values, never away from them;
+- a decodable block moves towards the offered values, never away from them, if both are taken where the nodes look;
 - what the exchanges of a streamed model change in their copies reaches that model exactly once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -79,6 +79,7 @@ class ExchangeAudit:
     def on_answer(
         self, exchange: Exchange, responder: str, before: NDArray[np.float32], after: NDArray[np.float32]
     ) -> None:
+        """Check the responder's update. Both of its models include the shift by which it has looked ahead."""
         require(
             (exchange, responder) not in self._responder_updates,
             f"{responder} must answer exchange {exchange} only once",
@@ -199,6 +200,9 @@ class AuditedStages(EffectStages):
         self._x = x
         self._outer_steps: list[tuple[Blocks, Vector]] = []  # outer momentum steps made in the current stage
         self._replica.on_outer_step = lambda *step: self._outer_steps.append(step)
+        self._shift = np.zeros_like(x)  # by which the current stage has looked ahead
+        look_ahead = self._replica.policy.look_ahead
+        vars(look_ahead).update(shift=partial(self._record_shift, look_ahead.shift))
         store = self._replica.store
         self._opened = _OpenedBlocks(store, x) if isinstance(store, DeviceStore) else None
 
@@ -222,6 +226,7 @@ class AuditedStages(EffectStages):
             if replica.policy.should_send_full_update(effect.peer):
                 audit.one_sided.add(exchange)
             audit.coarse_blocks_by_exchange[exchange] = replica.downloads.coarse_blocks()
+        self._shift[:] = 0.0
         value = stage.work(value)
         if self._opened is not None:
             before, after = self._opened.before.copy(), self._opened.after
@@ -232,10 +237,17 @@ class AuditedStages(EffectStages):
             audit.on_apply((self._name, effect.header.number), peer, before, after, undecodable_blocks, is_partial)
         elif isinstance(effect, ev.PickBlocks):
             if value is not None:
-                audit.on_offer((self._name, effect.exchange_id), before)
+                audit.on_offer((self._name, effect.exchange_id), before + self._shift)
         elif replica.counts.answers > counts.answers:
-            audit.on_answer(exchange, self._name, before, after)
+            audit.on_answer(exchange, self._name, before + self._shift, after + self._shift)
         return value
+
+    def _record_shift(
+        self, shift_of: Callable[[Blocks, Vector], Vector | None], blocks: Blocks, values: Vector
+    ) -> Vector | None:
+        if (shift := shift_of(blocks, values)) is not None:
+            self._shift.reshape(-1, BLOCK)[blocks] = shift
+        return shift
 
     def _after_outer_step(self, x: NDArray[np.float32]) -> NDArray[np.float32]:
         """Add this stage's outer momentum to `x` in place, so that it is not counted as part of the exchange."""

@@ -14,12 +14,16 @@ from gossip.codec.projections import Tensor
 from gossip.kernels.blocks import BLOCK
 from gossip.rule import Rule
 from gossip.rule.look_ahead import LookAhead
+from gossip.sim.array_model import ArrayModel
 from gossip.swarm.mixing.array_store import ArrayStore
 from gossip.swarm.mixing.config import PolicyConfig
+from gossip.swarm.mixing.device_store import DeviceStore
+from gossip.swarm.mixing.own_steps import CopiedSteps, StreamedSteps
 from gossip.swarm.mixing.replica import Replica, exchange
 
 ROWS = 16
 SIZE = ROWS * BLOCK
+ALL = np.arange(ROWS, dtype=np.int32)
 SLOW = {"budget": 0.1, "with_projections": False}
 norm = np.linalg.norm
 
@@ -32,8 +36,7 @@ class Member:
         store = ArrayStore(self.x, tensors=[Tensor(0, ROWS, BLOCK)], buffers=[slice(SIZE - BLOCK, SIZE)])
         self.replica = Replica(store, seed, PolicyConfig(rule=Rule(**{"codec": Float32()} | settings)))
         self.replica.policy.rule_state.budget = budget
-        self.replica.policy.may_look_ahead = True
-        self.look_ahead = self.replica.policy.look_ahead
+        self.look_ahead = self.replica.policy.look_ahead = LookAhead(ROWS, CopiedSteps(store))
         self.velocity = np.zeros(SIZE, np.float32)
         self._momentum = momentum
         self._rng = np.random.default_rng(seed)
@@ -44,7 +47,7 @@ class Member:
             for _ in range(interval):
                 self.velocity = self._momentum * self.velocity + 1e-4 * self._rng.standard_normal(SIZE, np.float32)
                 self.x += self.velocity
-            self.replica.policy.on_steps(self.x, interval, 0.0)
+            self.replica.policy.on_steps(self.replica.store.rule_values, interval, 0.0)
 
 
 def gap(first: Member, second: Member, steps_ahead: float) -> np.ndarray:
@@ -108,7 +111,7 @@ def test_what_exchanges_change_is_not_taken_for_a_step(with_projections: bool) -
     for member in first, second:
         member.step()
         before = member.x.copy()
-        with member.look_ahead.ahead(blocks, member.x):
+        with member.look_ahead.ahead(blocks, blocks, member.x):
             shift = (member.x - before).reshape(ROWS, BLOCK)[blocks]
         velocity = member.velocity.reshape(ROWS, BLOCK)[blocks]
         assert ((shift * velocity).sum(1) > 0.999 * norm(shift, axis=1) * norm(velocity, axis=1)).all()
@@ -121,7 +124,8 @@ def test_block_that_the_loop_has_replaced_is_not_moved_ahead(value: float) -> No
     member.look_ahead.on_steps(member.x, 1, 7.0)
     member.look_ahead.steps = 7.0
     before = member.x.copy()
-    with member.look_ahead.ahead(np.arange(2, dtype=np.int32), member.x):
+    blocks = np.arange(2, dtype=np.int32)
+    with member.look_ahead.ahead(blocks, blocks, member.x):
         np.testing.assert_array_equal(member.x, before)
     np.testing.assert_array_equal(member.x, before)
 
@@ -140,6 +144,85 @@ def test_member_that_pauses_or_gets_another_model_forgets_its_step(event: str) -
         getattr(member.replica.policy, event)()
     exchange(first.replica, second.replica, 1.0, **SLOW)
     np.testing.assert_allclose(first.x, second.x, atol=1e-6)
+
+
+class Streamed(Member):
+    """The same member, whose model stays on a device."""
+
+    def __init__(self, seed: int, momentum: float = 0.9, is_asynchronous: bool = False) -> None:
+        self.x = np.ones(SIZE, np.float32)
+        self.model = ArrayModel(self.x, is_asynchronous=is_asynchronous)
+        self.model.trained_blocks -= 1
+        self.store = DeviceStore(self.model, seed, lambda: None)
+        self.replica = Replica(self.store, seed)
+        self.replica.policy.rule_state.budget = 0.1
+        self.look_ahead = self.replica.policy.look_ahead = LookAhead(ROWS, StreamedSteps(self.store))
+        self.velocity = np.zeros(SIZE, np.float32)
+        self._momentum = momentum
+        self._rng = np.random.default_rng(seed)
+        self.step(200)
+
+    def step(self, times: int = 1, interval: int = 1) -> None:
+        for _ in range(times):
+            super().step(1, interval)
+            self.store.pipeline.steps += interval
+            self.between_steps()
+
+    def between_steps(self) -> None:
+        self.model.check()
+        self.store.pipeline.advance()
+
+
+@pytest.mark.parametrize("is_asynchronous", [False, True])
+@pytest.mark.parametrize(("momentum", "expected"), [(0.0, 0.0), (0.8, 4.0), (0.95, 7.0)])
+def test_streamed_member_finds_its_momentum_despite_exchanges(
+    momentum: float, expected: float, is_asynchronous: bool
+) -> None:
+    member = Streamed(1, momentum, is_asynchronous)
+    for _ in range(60):
+        member.store.submit(ALL, np.full((ROWS, BLOCK), 0.01, np.float32))
+        member.step()
+    assert member.look_ahead.steps == pytest.approx(expected, rel=0.05, abs=0.02)
+
+
+@pytest.mark.parametrize("interval", [1, 3])
+def test_streamed_members_meet_where_they_are_heading_and_keep_their_sum(interval: int) -> None:
+    first, second = members = Streamed(1, 1.0), Streamed(2, 1.0)
+    choice = first.replica.choose(1, 1.0, bits=8, by_age=True, **SLOW)
+    copy = second.store.fetch(ALL, with_moments=False)
+    for member in members:
+        member.step(2, interval)
+    total = first.x + second.x
+    offer = second.replica.decode_offer(first.replica.encode_offer(first.replica.offer_chosen(choice)).body)
+    answer, _ = second.replica.respond(offer, copy=copy)
+    first.replica.apply(1, first.replica.decode_answer(1, second.replica.encode_answer(answer).body))
+    for member in members:
+        member.between_steps()
+    assert norm(gap(first, second, 7)) < 0.5 * norm(gap(first, second, 0))
+    np.testing.assert_allclose(first.x + second.x, total, atol=1e-6)
+    assert np.abs(first.x - second.x)[-BLOCK:].mean() < 0.3 * np.abs(gap(first, second, 0)).mean()
+
+
+@pytest.mark.parametrize("event", ["no step", "download"])
+def test_streamed_member_knows_no_step_across_a_wait_or_a_download(event: str) -> None:
+    member = Streamed(1)
+    copy = member.store.fetch(ALL, with_moments=False)
+    member.step()
+    if event == "download":
+        member.store.pipeline.discard()
+        member.step()
+    member.between_steps()
+    assert copy.result.done() and copy.mean_step() is None
+
+
+def test_streamed_member_on_a_fast_link_reads_its_blocks_once_and_holds_no_copy() -> None:
+    member = Streamed(1)
+    member.replica.policy.rule_state.budget = math.inf
+    member.step(5)
+    assert member.store.pipeline.is_idle and not member.store.pipeline._copies
+    copy = member.store.fetch(ALL, with_moments=False)
+    member.step()
+    assert copy.result.done()
 
 
 @pytest.mark.slow

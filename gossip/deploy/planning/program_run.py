@@ -153,7 +153,7 @@ def _predict_pace(look: Look, outlook: Outlook, members: int, link: Link) -> _Pa
         step_s = outlook.step_s + min(delay_s, budget * step_s)
     period = 1 / (2 * exchanges * blocks) + latency_s // step_s
     step_bytes = exchanges * exchange_bytes + min(link.bytes_per_s, control_bytes_per_s) * step_s
-    return _Pace(step_s, step_bytes, period, looks_ahead=decision.is_bandwidth_limited and not is_streamed)
+    return _Pace(step_s, step_bytes, period, looks_ahead=decision.is_bandwidth_limited)
 
 
 def _final_averaging(look: Look, members: int, link: Link, run_s: float) -> Prediction:

@@ -16,9 +16,11 @@ from gossip.loop.sync.steps import LoopSteps
 from gossip.loop.sync.whole_model import StreamedModel
 from gossip.node.trainer import STREAMED_NETWORK_CPU_FACTOR, WorkerThread
 from gossip.platforms.signals import ctrl_c_deferred
+from gossip.rule.look_ahead import LookAhead
 from gossip.swarm.mixing.config import PolicyConfig
 from gossip.swarm.mixing.device_model import DeviceModel
 from gossip.swarm.mixing.device_store import DeviceStore
+from gossip.swarm.mixing.own_steps import StreamedSteps
 from gossip.swarm.mixing.replica import Replica
 from gossip.swarm.transfer.transfer import Fragments
 
@@ -60,6 +62,7 @@ class DeviceSync(LoopSteps):
         self.pipeline = self._store.pipeline
         self.exchange_cpu.network_factor = STREAMED_NETWORK_CPU_FACTOR
         self.replica = Replica(self._store, seed, policy_within_memory(policy, device.blocks * BLOCK))
+        self.replica.policy.look_ahead = LookAhead(self._store.blocks, StreamedSteps(self._store))
         self.whole = StreamedModel(model, device, lambda: self.steps + self.replica.counts.exchanges, clock)
         self._rule_applied_at_step = self._sampled_at_step = steps
         self._sampled_at_s = -math.inf
@@ -80,6 +83,7 @@ class DeviceSync(LoopSteps):
     def count(self) -> None:
         """Count a step. A period ends once in `self.every` steps, or after any slow step."""
         super().count()
+        self.pipeline.steps += 1
         if self.steps >= self.period_ended_at + self.every or self.has_long_steps:
             self.period_ended_at = self.steps
             gap_max = min(SAMPLE_EVERY_STEPS, 1 + self.replica.policy.steps // SAMPLE_EVERY_STEPS**2)

@@ -26,9 +26,11 @@ from gossip.loop.sync.steps import LoopSteps
 from gossip.loop.sync.whole_model import CopiedModel
 from gossip.node.trainer import WorkerThread
 from gossip.rule import Rule
+from gossip.rule.look_ahead import LookAhead
 from gossip.swarm.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.swarm.mixing.config import PolicyConfig
 from gossip.swarm.mixing.frozen import Frozen
+from gossip.swarm.mixing.own_steps import CopiedSteps
 from gossip.swarm.mixing.replica import Replica
 from gossip.swarm.protocol.exchanging.pacing import REPORT_S
 from gossip.swarm.transfer.transfer import Fragments, assemble_into
@@ -78,7 +80,7 @@ class ModelSync(LoopSteps):
             buffers=model.shared_buffers,
         )
         self.replica = Replica(self.store, seed, policy)
-        self.replica.policy.may_look_ahead = bool(self.store.layout.tensors)
+        self.replica.policy.look_ahead = LookAhead(self.store.blocks, CopiedSteps(self.store))
         self.whole = CopiedModel(model, self.mirror, self.lock, lambda: self._must_overwrite)
         self._tensors = model.tensors
         self._has_batch_norm = bool(model.running_variances)

@@ -55,6 +55,11 @@ class DeviceStore(ParameterStore):
         model: The model. It is read once, to sketch it.
         seed: For stochastic rounding, and the choice of regions.
         on_work: See `Pipeline`.
+
+    Attributes:
+        earlier_readings: Of the blocks of each exchange; see `Pipeline.copy`.
+        opened: The copy that `x` and `ref` hold, within `open`.
+        rule_blocks: The blocks in the update rule's sample.
     """
 
     is_streamed = True
@@ -77,6 +82,8 @@ class DeviceStore(ParameterStore):
         self.statistics = [slice(model.trained_blocks * BLOCK, self.exchanged)] if has_buffers else []
         # Buffers for the blocks of one exchange. They fit the largest offer: the fewest bits per value, and no moments.
         self.x, self.ref = np.zeros((2, min(model.blocks, offer_blocks_max(BITS[0], False)) * BLOCK), np.float32)
+        self.earlier_readings = 0
+        self.opened: Copy | None = None
         self._open_blocks = np.zeros(0, np.int32)
         self._sketches = np.empty((model.blocks, GROUPS), np.float32)
         for first in range(0, model.blocks, SKETCHED_BLOCKS):
@@ -88,10 +95,10 @@ class DeviceStore(ParameterStore):
         self._regions = Regions(model.blocks, seed)
         # `| 1` makes the strides odd, so that the samples do not line up with the rows of a tensor.
         self._rule_stride = model.trained_blocks // RULE_SAMPLE_BLOCKS | 1
-        self._rule_blocks = np.arange(0, model.trained_blocks, self._rule_stride, dtype=np.int32)
+        self.rule_blocks = np.arange(0, model.trained_blocks, self._rule_stride, dtype=np.int32)
         moments_stride = model.trained_blocks // MOMENTS_SAMPLE_BLOCKS | 1
         self._moments_blocks = np.arange(0, model.trained_blocks, moments_stride, dtype=np.int32)
-        self.layout = Layout(self._rule_blocks.size, is_adam=model.has_second_moments)
+        self.layout = Layout(self.rule_blocks.size, is_adam=model.has_second_moments)
         self.has_invalid_blocks = False  # some block that was read was not finite
         self.read_sample()
 
@@ -150,7 +157,7 @@ class DeviceStore(ParameterStore):
 
     def fetch(self, blocks: Blocks, with_moments: bool) -> Copy:
         squares = (blocks, self._moments_blocks) if with_moments and self.has_second_moments else ()
-        return self.pipeline.copy(blocks, *squares)
+        return self.pipeline.copy(blocks, *squares, earlier_readings=self.earlier_readings)
 
     def release(self, copy: Copy | None) -> None:
         if copy is not None:
@@ -173,7 +180,9 @@ class DeviceStore(ParameterStore):
             squares, sample = (read.result.result() for read in copy.moments)
             self.gradient_squares[blocks] = squares.sum(1)
             moments = SecondMoments(squares.flatten(), sample=sample, group_size=1)
+        self.opened = copy
         yield moments
+        self.opened = None
         if copy.is_outdated:  # as if the exchange had ended before the other model was loaded
             self.release(None if keeps_copy else copy)
             return
@@ -223,11 +232,11 @@ class DeviceStore(ParameterStore):
 
     def read_sample(self) -> None:
         """Fetch the rule's sample now, on the loop's thread."""
-        self._sample = read_now(self.model, self._rule_blocks).ravel()
+        self._sample = read_now(self.model, self.rule_blocks).ravel()
 
     def request_sample(self) -> None:
         """Have the rule's sample fetched with the pipeline's next reads."""
-        self.pipeline.read(self._rule_blocks, Quantity.VALUES).result.add_done_callback(self._on_sample)
+        self.pipeline.read(self.rule_blocks, Quantity.VALUES).result.add_done_callback(self._on_sample)
 
     def _on_sample(self, result: Future[Vector]) -> None:
         self._sample = result.result().ravel()

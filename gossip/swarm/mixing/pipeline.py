@@ -7,7 +7,7 @@ The loop's thread calls `advance` between two steps. A copy from a GPU is comple
 
 A copy is a few steps old when it is used. That does no harm to the loop's own steps, since an exchange only adds to the
 model. But two exchanges of one block would both correct the same difference. So every change is also recorded in the
-copies that were started too early to contain it.
+copies that were started too early to contain it. Two copies of the same blocks thus differ by the loop's steps alone.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ class Copy(Read):
     """The values of blocks that an exchange works on. Its buffer is in use until it is released."""
 
     moments: tuple[Read, ...] = ()  # reads that are complete when this one is
+    earlier: Copy | None = None  # of the same blocks, started by the call of `advance` before this one's
     is_started: bool = False
+    step: int = 0  # the loop's count of steps at the start
     is_outdated: bool = False  # another model has been loaded since it was started
     missing: list[tuple[Blocks, Vector]] = field(default_factory=list)  # later changes, with their rows in this copy
 
@@ -55,6 +57,14 @@ class Copy(Read):
         while self.missing:
             add_to_rows(values.reshape(-1), *self.missing.pop())
         return values
+
+    def mean_step(self) -> Vector | None:
+        """Return the loop's mean step since the `earlier` copy, float32[n, BLOCK]; None if there has been none."""
+        earlier = self.earlier
+        if earlier is None or earlier.is_outdated or earlier.step == self.step:
+            return None
+        with np.errstate(invalid="ignore", over="ignore"):
+            return (self.values() - earlier.values()) / np.float32(self.step - earlier.step)
 
 
 class Change(NamedTuple):
@@ -88,12 +98,13 @@ class Pipeline:
             once, which suits scripts.
 
     Attributes:
+        steps: The count of the loop's steps, which its thread keeps current.
         moved_values: The count of values that were read, summed or changed on the device so far.
         accepts_changes: Clear it once the model must stay as it is.
     """
 
     def __init__(self, model: DeviceModel, on_work: Callable[[], None] | None = None) -> None:
-        self.moved_values = 0
+        self.steps = self.moved_values = 0
         self.accepts_changes = True
         self._model = model
         self._on_work = on_work or partial(self.advance, blocking=True)
@@ -117,20 +128,27 @@ class Pipeline:
         self._on_work()
         return read
 
-    def copy(self, blocks: Blocks, *squares: Blocks) -> Copy:
-        """Request the values of `blocks`, and the second moments of further blocks. Release the copy afterwards."""
+    def copy(self, blocks: Blocks, *squares: Blocks, earlier_readings: int = 0) -> Copy:
+        """Request the values of `blocks`, and the second moments of further blocks. Release the copy afterwards.
+
+        Each of the `earlier_readings` delays the copy by one call of `advance`.
+        """
         with self._lock:
             moments = tuple(self._request(indices, Quantity.SQUARES) for indices in squares)
-            copy = Copy(blocks, Quantity.VALUES, moments=moments)
-            self._requested.append(copy)
-            self._copies.append(copy)
+            copies = [Copy(blocks, Quantity.VALUES, moments=moments)]
+            for _ in range(earlier_readings):
+                copies.append(Copy(blocks, Quantity.VALUES, moments=moments, earlier=copies[-1]))
+            self._requested += copies
+            self._copies += copies
         self._on_work()
-        return copy
+        return copies[-1]
 
     def release(self, copy: Copy, changed: Blocks | None = None) -> None:
         """End the use of a copy. With `changed`, the first rows of its values hold the changes to these blocks."""
         with self._lock:
             self._copies.remove(copy)
+        if copy.earlier is not None:
+            self.release(copy.earlier)
         if changed is not None and changed.size:
             self.submit(Change(changed, copy.values()[: changed.size], copy.buffer))
         else:
@@ -182,11 +200,7 @@ class Pipeline:
         If it is interrupted, the next call goes on. At worst, a part of one update is lost.
         """
         if not (self._to_add or self._to_start):
-            with self._lock:
-                self._to_add, self._submitted = deque(self._submitted), []
-                self._to_start, self._requested = deque(self._requested), []
-                for copy in self._copies:
-                    copy.is_started = True
+            self._take_work(with_later_readings=blocking)
         while self._to_add:
             self._add(self._to_add.popleft())
         self._put_fence()
@@ -209,6 +223,18 @@ class Pipeline:
             self._to_add.clear()
             for copy in self._copies:
                 copy.is_outdated = copy.is_started
+
+    def _take_work(self, with_later_readings: bool) -> None:
+        with self._lock:
+            self._to_add, self._submitted = deque(self._submitted), []
+            requested, self._requested = self._requested, []
+            for read in requested:
+                earlier = read.earlier if isinstance(read, Copy) else None
+                is_due = earlier is None or earlier.is_started or with_later_readings
+                (self._to_start if is_due else self._requested).append(read)
+            for read in self._to_start:
+                if isinstance(read, Copy):
+                    read.is_started, read.step = True, self.steps
 
     def _add(self, update: Change | Scaling) -> None:
         if isinstance(update, Change):

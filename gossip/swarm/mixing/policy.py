@@ -52,13 +52,10 @@ class ExchangePolicy:
         # Low-rank updates differ from block updates in norm and effect, so they have separate statistics.
         self._low_rank_trust = Trust(config.trust, statistics, seed + 1)
         self._has_common_samples = False
-        # A trainer sets this if `on_steps` gets its whole model, and can afford two more passes over it. They would
-        # take a fifth of the built-in trainer's step with an MLP.
-        self.may_look_ahead = False
+        self.look_ahead = LookAhead()  # a trainer that can afford to follow its own steps replaces it
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # the rule's settings for the next step
         self.rate = RateFactor(self.rule_state, config.gain)
-        self.look_ahead = LookAhead(layout)
         self.steps = 0
         self._is_paused = False
         self._run_start: tuple[int, float] | None = None  # steps and progress when training started or resumed
@@ -200,7 +197,7 @@ class ExchangePolicy:
                 f"a rate of 0 or more, a rank from 0 to {RANK_MAX}, and an outer momentum and a logit adjustment "
                 "from 0 to below 1"
             )
-        return controls if self.may_look_ahead or not controls.look_ahead else controls._replace(look_ahead=0.0)
+        return controls if self.look_ahead.own_steps or not controls.look_ahead else controls._replace(look_ahead=0.0)
 
     def set_rate_scale(self, swarm: SetRateScale) -> None:
         self.rate.swarm = swarm

@@ -163,7 +163,7 @@ class LowRankExchanges:
         rows_before = rows.copy() if policy.judges_low_rank else None
         with (
             policy.rule_state.measured.recording_changes(x, slice(first, end)),
-            policy.look_ahead.leaving_out(slice(first, end), x),
+            policy.look_ahead.leaving_out(slice(first, end)),
         ):
             with self._store.variances.widened(x):
                 subspace.add(x, update)

@@ -270,7 +270,7 @@ class Replica:
 
     def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> AnyOffer:
         make_offer = self.coder.compact_offer if is_compact else self.coder.offer
-        with self.policy.look_ahead.ahead(blocks, self.store.x):
+        with self.policy.look_ahead.ahead(blocks, self.store.rows_of(blocks), self.store.x):
             return make_offer(self.store.x, blocks, bits, moments)
 
     def encode_offer(self, offer: Outgoing[AnyOffer]) -> Encoded:
@@ -346,7 +346,7 @@ class Replica:
             self.coder.measure(x, self._drift, blocks)
             self._defence.on_own_drift(blocks, self._drift)
         with self.store.variances.widened(x):
-            with self.policy.look_ahead.ahead(blocks, x, self.store.ref):
+            with self.policy.look_ahead.ahead(blocks, self.store.rows_of(blocks), x, self.store.ref):
                 applied = self.coder.respond(x, offer, is_left_unchanged)
             # Even if we refuse to move towards a distrusted peer, the peer must still move towards us. Otherwise its
             # model could never recover.
@@ -470,7 +470,7 @@ class Replica:
     ) -> Iterator[Moments]:
         """Open blocks in the store, for changes that are no steps of this member."""
         with (
-            self.policy.look_ahead.leaving_out(blocks, self.store.x),
+            self.policy.look_ahead.leaving_out(blocks),
             self.store.open(blocks, with_moments, copy, keeps_copy) as moments,
         ):
             yield moments

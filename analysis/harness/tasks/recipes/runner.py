@@ -11,11 +11,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple
+from unittest import mock
 
 import torch
 from torch import nn
 
 from gossip.loop.arguments import describe_run
+from gossip.loop.model import limits
 from gossip.rule import Rule
 from gossip.sim.conditions import MBIT, Conditions
 from gossip.sim.tuning import Tuning
@@ -75,6 +77,7 @@ class Run(NamedTuple):
         condition: One of CONDITIONS, for gossip. The latecomer joins about a third into the run.
         other_data: Whether to train on the recipe's second data set.
         length: Multiplies the recipe's steps.
+        is_streamed: Whether gossip treats the model as a large one.
     """
 
     recipe: str
@@ -85,6 +88,7 @@ class Run(NamedTuple):
     condition: str = ""
     other_data: bool = False
     length: float = 1
+    is_streamed: bool = False
 
     @property
     def steps(self) -> int:
@@ -197,7 +201,9 @@ def simulate_swarm(
             return Score(loss=1.0)
 
         hook = partial(hook_steps, learner.model, learner.optimizers, announces=lambda: False)
-        return UserLoop(user_model(learner.model, learner.optimizers), hook, learner.step, on_end)
+        with mock.patch.object(limits, "STREAMED_ABOVE", 0):
+            model = user_model(learner.model, learner.optimizers, rule=rule if run.is_streamed else None)
+        return UserLoop(model, hook, learner.step, on_end)
 
     step_s = RECIPES[run.recipe].step_s
     tuning = Tuning(policy=PolicyConfig(rule=rule))

@@ -30,7 +30,7 @@ from gossip.swarm.protocol.interface.wire_events import LinkDown
 
 # The trainer reports its step count at least this often, because the run's progress is computed from these reports.
 REPORT_S = 0.5
-STEP_WAITS = 5  # an exchange of a streamed model may wait for this many steps to end, counting both sides
+STEP_WAITS = 7  # an exchange of a streamed model may wait for this many steps to end, counting both sides
 WEIGHT_MIN = 1e-6  # sampling weight of a peer whose congestion window is full
 RETRY_S = 0.001  # the shortest wait before the token bucket is asked again
 # The average step time is reset if steps become this many times faster. This discards the first step of a PyTorch loop,
