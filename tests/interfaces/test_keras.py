@@ -34,6 +34,7 @@ from gossip.rule.signal import Signal
 from gossip.swarm.mixing.learning_rate import RateFactor
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient")]
+QUICK_SITE = Path(__file__).parents[1] / "plugins" / "quick_site"
 Y = X @ TRUTH
 
 
@@ -701,7 +702,7 @@ def check_ranks_form_one_member(tmp_path: Path) -> None:
 
     def start_ranks(logs: Any) -> None:
         command = sys.executable, Path(__file__).with_name("keras_rank.py"), ours.swarm.ticket, tmp_path
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(QUICK_SITE), *sys.path])}
         ranks.extend(subprocess.Popen([*command, rank], env=environment, text=True) for rank in "01")
         while not (tmp_path / "trains").exists() and all(rank.poll() is None for rank in ranks):
             counts.append(ours.swarm.members)

@@ -22,6 +22,7 @@ from gossip.commands.programs.looking import look_at
 from gossip.deploy.planning.program_report import plan_program
 from gossip.errors import GossipError, SpecError
 from tests.commands.programs.noisy_line import INPUTS, STEPS, make_member
+from tests.commands.programs.test_run import QUICK_SITE
 
 pytestmark = pytest.mark.posix("the private view of a program's files")
 CHECKOUT = Path(__file__).parents[3]
@@ -81,8 +82,10 @@ def test_predicted_time_is_that_of_a_simulated_swarm(project: Path) -> None:
 
 
 @pytest.mark.slow
-def test_trainer_is_measured_without_an_edit(project: Path) -> None:
+def test_trainer_is_measured_without_an_edit(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("transformers")
+    monkeypatch.setenv("PYTHONPATH", QUICK_SITE, prepend=os.pathsep)
+    monkeypatch.setenv("TEST_USES", "transformers")
     (project.parent / "has-joined").touch()
     look = look_at([sys.executable, str(Path(__file__).with_name("trainers.py")), "transformers"], 0.5, 300.0)
     assert (look.total_steps, look.values, look.is_adam, look.peak_rate) == (200, 4, True, pytest.approx(0.1))

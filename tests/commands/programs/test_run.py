@@ -24,6 +24,7 @@ from gossip.loop.callbacks.swarm_handle import announce
 from gossip.loop.launch.environment import Launch
 
 CHECKOUT = Path(__file__).parents[3]
+QUICK_SITE = str(CHECKOUT / "tests/plugins/quick_site")  # for the PYTHONPATH of programs with large libraries
 LOCAL = "--listen", "tcp://127.0.0.1:0"
 posix_only = pytest.mark.skipif(os.name != "posix", reason="sends signals")
 
@@ -150,6 +151,7 @@ def run_pair(folder: Path, library: str, *command: Any, **variables: str) -> tup
     if find_spec(library) is None or find_spec("torch") is None:
         pytest.skip(f"needs {library} and torch")
     command = *command, Path(__file__).with_name("trainers.py"), library
+    variables |= {"PYTHONPATH": QUICK_SITE, "TEST_USES": library}
     with (
         running(folder / "first", *command, **variables) as first,
         running(folder / "second", "--join", read_ticket(first), *command, **variables) as second,
@@ -180,12 +182,16 @@ def test_unedited_programs_save_the_same_model(library: str, scaling: str, tmp_p
 
 @pytest.mark.root
 def test_two_machines_need_no_option_but_the_ticket(tmp_path: Path) -> None:
-    pytest.importorskip("lightning")
+    """The first member is an ordinary process, in which Lightning also imports transformers."""
+    if find_spec("lightning") is None:
+        pytest.skip("needs lightning")
     command = "--", sys.executable, Path(__file__).with_name("trainers.py"), "lightning"
     with (
         two_machines() as (here, there),
         running(tmp_path / "first", *command, prefix=here.prefix) as first,
-        running(tmp_path / "second", "--join", read_ticket(first), *command, prefix=there.prefix) as second,
+        running(
+            tmp_path / "second", "--join", read_ticket(first), *command, prefix=there.prefix, PYTHONPATH=QUICK_SITE
+        ) as second,
     ):
         assert all("the mean of 2 members' models" in finish(member) for member in (second, first))
 
@@ -229,10 +235,11 @@ print("progress", swarm.progress)
 
 @pytest.mark.slow
 def test_plain_loop_is_stopped_unless_it_joins_and_then_its_children_stay_out(tmp_path: Path) -> None:
-    pytest.importorskip("torch")
+    if find_spec("torch") is None:
+        pytest.skip("needs torch")
     command = *LOCAL, "--own-data", ".", sys.executable, "-c"
     processes = (
-        start(tmp_path / "joins", *command, PLAIN_LOOP + JOINING),
+        start(tmp_path / "joins", *command, PLAIN_LOOP + JOINING, PYTHONPATH=QUICK_SITE),
         start(tmp_path / "alone", *command, PLAIN_LOOP),
     )
     joined, alone = map(finish, processes, (0, 1), strict=True)

@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.commands.programs.test_private_files import contents
-from tests.commands.programs.test_run import CHECKOUT, finish, start
+from tests.commands.programs.test_run import CHECKOUT, QUICK_SITE, finish, start
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,8 @@ def test_two_members_train_one_adapter_and_the_plan_leaves_it_alone(tmp_path: Pa
     assert "gossip" not in SCRIPT
     prepare(tmp_path)
     inputs = {path.name for path in tmp_path.iterdir()}
-    output = finish(start(tmp_path, *arguments(TRY), CUDA_VISIBLE_DEVICES=""))
+    variables = {"CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": QUICK_SITE, "TEST_USES": "transformers peft"}
+    output = finish(start(tmp_path, *arguments(TRY), **variables))
     outputs = output, (tmp_path / "runs/torch/nodes/2/output.log").read_text(encoding="utf-8")
 
     assert all("the mean of 2 members' models" in output for output in outputs)
@@ -72,7 +73,8 @@ def test_two_members_train_one_adapter_and_the_plan_leaves_it_alone(tmp_path: Pa
     assert PICTURE in output and "bytes" in "".join(ElementTree.parse(tmp_path / PICTURE).getroot().itertext()).lower()
 
     before = contents(tmp_path)
-    variables = os.environ | {"PYTHONPATH": str(CHECKOUT), "HF_HUB_OFFLINE": "1", "CUDA_VISIBLE_DEVICES": ""}
+    path = os.pathsep.join([QUICK_SITE, str(CHECKOUT)])
+    variables = os.environ | variables | {"PYTHONPATH": path, "HF_HUB_OFFLINE": "1"}
     command = [sys.executable, "-m", "gossip", *arguments(PLAN)]
     plan = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
     assert plan.returncode == 0, plan.stderr

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from gossip import open_run
-from tests.commands.programs.test_run import finish
+from tests.commands.programs.test_run import QUICK_SITE, finish
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_spec("ultralytics") is None, reason="needs ultralytics")]
 
@@ -91,12 +91,13 @@ def start(folder: Path, *arguments: str, **options: Any) -> subprocess.Popen[str
         "warmup_epochs": 1, "close_mosaic": 2, "device": "cpu", "plots": False, "freeze": 1,
         "project": str(folder / "runs/detect"),
     } | options  # fmt: skip
-    path = os.pathsep.join([str(Path(__file__).parents[3]), *yolo_shapes.stand_ins()])
+    path = os.pathsep.join([str(Path(__file__).parents[3]), QUICK_SITE, *yolo_shapes.stand_ins()])
+    variables = {"PYTHONPATH": path, "OMP_NUM_THREADS": "1", "TEST_USES": "matplotlib"}
     program = sys.executable, "train.py", json.dumps(options)
     return subprocess.Popen(
         [sys.executable, "-m", "gossip", "run", "--listen", "tcp://127.0.0.1:0", *arguments, "--", *program],
         cwd=folder,
-        env=os.environ | yolo_shapes.offline_variables(folder) | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1"},
+        env=os.environ | yolo_shapes.offline_variables(folder) | variables,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         encoding="utf-8",

@@ -31,7 +31,18 @@ def shorten_waits() -> None:
     measuring.BANDWIDTH_TEST_S = 1.0  # time limit of a bandwidth test
 
 
+def start_trainer_quickly() -> None:
+    import os
+    import runpy
+    from pathlib import Path
+
+    os.environ["TEST_USES"] = "transformers"
+    runpy.run_path(str(Path(__file__).parents[2] / "plugins/quick_site/sitecustomize.py"))
+
+
 if sys.orig_argv[2:5] == ["-m", "gossip", "node"] or "gossip.deploy.queued_node" in sys.orig_argv:
     slow_down_steps()
 elif any(word.endswith("swarm.py") for word in sys.orig_argv):
     shorten_waits()
+elif sys.orig_argv[1:2] == ["train.py"] and sys.orig_argv[2:]:  # user_program.py; the other programs take no arguments
+    start_trainer_quickly()
