@@ -5,6 +5,7 @@ Each machine is a network namespace on this computer.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import json
@@ -16,11 +17,13 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
+from fork_server import ForkServer
+from lab_site.short_waits import SHORT_WAITS
 from namespaces import Machine, machines
 from node_inputs import SMALL_MODEL, spec_text
 
@@ -52,6 +55,14 @@ def _installed_json() -> str:
     with tempfile.TemporaryDirectory() as folder:
         wheel = fingerprint(make_wheel(Path(folder)))
     return json.dumps({"wheel": wheel, "wheelhouse": [], "system_site_packages": True, "python": sys.executable})
+
+
+@functools.cache
+def _forks() -> ForkServer:
+    """Return the server for the user's commands. Most of them would take longer to import gossip than to run."""
+    server = ForkServer(os.environ | ONE_THREAD, SHORT_WAITS, modules=["gossip.commands.deploy"])
+    atexit.register(server.close)
+    return server
 
 
 def preinstall(home: Path, label: str, name: str = NAME) -> None:
@@ -191,34 +202,46 @@ class Laboratory:
         return ["up", str(spec), "--hosts", str(hostfile), *OFFLINE, *options]
 
     def start(self, *args: str) -> subprocess.Popen[str]:
-        """Start deploy/swarm.py on the user's machine, in a new session."""
+        """Start deploy/swarm.py on the user's machine, in a new interpreter and a new session."""
         return subprocess.Popen(
-            [*self.user.prefix, sys.executable, str(CHECKOUT / "deploy" / "swarm.py"), *args],
+            self._command(args),
             cwd=self.working_folder,
             text=True,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            env=os.environ
-            | ONE_THREAD
-            | {"GOSSIP_DEPLOY_STATE": str(self.folder / "state"), "COLUMNS": "100"}
-            | {"PYTHONPATH": f"{SITE}{os.pathsep}{CHECKOUT}"}
-            | self.environment,
+            env=self._user_variables(),
             start_new_session=True,
         )
 
     def swarm(self, *args: str, status: int = 0) -> str:
-        """Run deploy/swarm.py, assert its exit status, and return its output."""
+        """Run deploy/swarm.py as a fork, assert its exit status, and return its output."""
         started_at = time.perf_counter()
-        process = self.start(*args)
-        try:
-            output, _ = process.communicate(timeout=scaled_timeout(240))
-        finally:
-            process.kill()
+        with tempfile.TemporaryFile("a+") as file:
+            process = _forks().start(self._command(args), self.working_folder, file, file, self._user_variables())
+            process.stdin.close()
+            try:
+                process.wait(scaled_timeout(240))
+            finally:
+                process.kill()
+            file.seek(0)
+            output = file.read()
         elapsed_s = time.perf_counter() - started_at
         print(f"$ swarm.py {' '.join(args[:2])} -> {process.returncode}, {elapsed_s:.1f} s\n{output}")
         assert process.returncode == status, output
         return output
+
+    def _command(self, args: Sequence[str]) -> list[str]:
+        return [*self.user.prefix, sys.executable, str(CHECKOUT / "deploy" / "swarm.py"), *args]
+
+    def _user_variables(self) -> dict[str, str]:
+        return (
+            os.environ
+            | ONE_THREAD
+            | {"GOSSIP_DEPLOY_STATE": str(self.folder / "state"), "COLUMNS": "100"}
+            | {"PYTHONPATH": f"{SITE}{os.pathsep}{CHECKOUT}"}
+            | self.environment
+        )
 
     def nodes(self, status: int = 0) -> dict[str, dict[str, Any]]:
         """Return each node's entry in `status --json`, by name."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
+import importlib
 import json
 import os
 import runpy
@@ -71,12 +72,17 @@ class Fork:
 class ForkServer:
     """The client of the fork server. It is ready when the constructor returns, and has compiled the kernels by then."""
 
-    def __init__(self, env: Mapping[str, str], constants: Mapping[str, float] = {}) -> None:
-        """Start the server. `constants` replace values of the package in all forks, by their dotted names."""
+    def __init__(
+        self, env: Mapping[str, str], constants: Mapping[str, float] = {}, modules: Sequence[str] = ()
+    ) -> None:
+        """Start the server.
+
+        `constants` replace values of the package in all forks, by their dotted names. `modules` are imported too.
+        """
         self._socket, server_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with server_end:
             ends = [server_end.fileno(), self._socket.fileno()]
-            command = [sys.executable, __file__, json.dumps(constants), *map(str, ends)]
+            command = [sys.executable, __file__, json.dumps([constants, modules]), *map(str, ends)]
             self._server = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=ends, env=env, process_group=0)
         assert self._socket.recv(16) == b"ready", "the fork server has failed to start"
 
@@ -134,7 +140,7 @@ def _spawn_attached(
     return fork
 
 
-def _preload(constants: Mapping[str, float]) -> None:
+def _preload(constants: Mapping[str, float], modules: Sequence[str]) -> None:
     from patience import be_patient
 
     import gossip.builtin.live.node
@@ -146,6 +152,8 @@ def _preload(constants: Mapping[str, float]) -> None:
     from gossip.builtin.training.warmup import warm_up
 
     warm_up()
+    for module in modules:
+        importlib.import_module(module)
     for name, value in constants.items():
         MonkeyPatch().setattr(name, value)
     with MonkeyPatch.context() as patch:
@@ -210,6 +218,6 @@ def _run(server: socket.socket, command: list[str], cwd: str, env: dict[str, str
 
 
 if __name__ == "__main__":
-    _preload(json.loads(sys.argv[1]))
+    _preload(*json.loads(sys.argv[1]))
     server_end, client_end = (socket.socket(fileno=int(number)) for number in sys.argv[2:])
     _run(client_end, **_serve(server_end))

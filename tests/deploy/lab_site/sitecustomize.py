@@ -22,13 +22,13 @@ def slow_down_steps() -> None:
 
 
 def shorten_waits() -> None:
-    from gossip.deploy.rented import fleet
-    from gossip.deploy.ssh import measuring
+    import importlib
 
-    fleet.DELETE_CONFIRM_S = 0.0  # no need to wait for late listings: the mock cloud lists a new machine immediately
-    fleet.POLL_EVERY_S = 0.5
-    measuring.STEP_TIMING_S = 0.5  # how long training steps are timed
-    measuring.BANDWIDTH_TEST_S = 1.0  # time limit of a bandwidth test
+    from short_waits import SHORT_WAITS
+
+    for name, seconds in SHORT_WAITS.items():
+        module, _, constant = name.rpartition(".")
+        setattr(importlib.import_module(module), constant, seconds)
 
 
 def start_trainer_quickly() -> None:
