@@ -22,8 +22,8 @@ from harness.live.processes import ONE_THREAD
 
 # The slowest tests start first, in this order, so that parallel workers finish at about the same time.
 LONGEST_FIRST = (
-    "tests/platforms/test_wine.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/", "tests/system/",
-    "tests/released/", "tests/torch/",
+    "tests/torch/", "tests/platforms/test_wine.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/",
+    "tests/system/", "tests/interfaces/", "tests/commands/", "tests/released/",
 )  # fmt: skip
 # Tests of commands that manage Linux hosts. They use the local machine as the host, with fakes of ssh, systemd and
 # cloud tools, so they are skipped on other systems.
