@@ -26,12 +26,14 @@ PIP = $(BIN)/python $(INSTALL)
 # pip uses one core. Meanwhile another core compiles kernels, which need only Numba; gossip demo compiles the rest.
 KERNELS = from gossip.builtin.kernels import step; from gossip.kernels import compiling; compiling.link()
 PYTEST = $(BIN)/python -m pytest -p seconds_by_group
+CORES := $$(getconf _NPROCESSORS_ONLN)
 # One worker more than there are cores, since tests with real processes wait for half of their time.
-WORKERS := -n $$(($$(getconf _NPROCESSORS_ONLN) + 1))
+WORKERS := -n $$(($(CORES) + 1))
 # tests/torch has only slow tests, and importing it takes as long as importing all others.
 FAST := $(WORKERS) --dist worksteal --ignore tests/torch
 # Tests that share an expensive fixture (xdist_group) go to the same worker. They start in the order of tests/conftest.py.
 SLOW := $(WORKERS) --dist loadgroup --no-loadscope-reorder -rfEs --durations=12 --durations-min=30
+CHECKED := "(slow or root) and not soak"
 
 NEEDED = this needs Python with venv, and git; on Debian or Ubuntu: sudo apt-get install git make python3 python3-venv
 FETCH_PYTHON = echo "looking for Python $(VERSION) with uv, which downloads it if need be ..."; \
@@ -55,8 +57,12 @@ test: $(DEV)
 	@$(BIN)/mypy >.venv/mypy.log 2>&1 & mypy=$$!; $(BIN)/gossip warmup >/dev/null; $(PYTEST) $(FAST); tests=$$?; \
 		wait $$mypy; types=$$?; sed 's/^/mypy: /' .venv/mypy.log; exit $$((tests | types))
 
+# Simulations run in virtual time, so they can take the CPU time that the other tests leave while they wait. They report
+# after those. Their time limit is long, since they may get next to no CPU time for minutes.
 check: install-tests docs
-	$(PYTEST) $(SLOW) -m "(slow or root) and not soak"
+	@nice -n 19 $(PYTEST) $(SLOW) -n $(CORES) -m $(CHECKED) --timeout 3600 tests/sim >.venv/sim.log 2>&1 & simulations=$$!; \
+		$(PYTEST) $(SLOW) -m $(CHECKED) --ignore tests/sim; tests=$$?; \
+		wait $$simulations; simulated=$$?; cat .venv/sim.log; exit $$((tests | simulated))
 
 soak: install-tests
 	$(PYTEST) $(SLOW) -m soak
