@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby
+from concurrent.futures import ThreadPoolExecutor
+from itertools import groupby, repeat
 from pathlib import Path
 from typing import NamedTuple
 
@@ -202,7 +203,8 @@ class ModelTransfer:
                 current values if they are closer to the donor's true values than the rounded download is. That happens
                 after a restart from a recent checkpoint.
         """
-        for blocks, (values, noise, range_codes, momentum) in _joined(self._preferred_fragments(self._donors)):
+        decoded = _read_ahead(_joined(self._preferred_fragments(self._donors)))
+        for blocks, (values, noise, range_codes, momentum) in decoded:
             if own is not None:
                 own_values = own(blocks)
                 errors = own_values - values
@@ -251,6 +253,15 @@ def _joined(fragments: Iterable[tuple[Blocks, DecodedFragment | None]]) -> Itera
             columns = zip(*((blocks, *fragment[:3]) for blocks, fragment in batch), strict=True)
             blocks, values, noise, range_codes = map(np.concatenate, columns)
             yield blocks, DecodedFragment(values, noise, range_codes, None)
+
+
+def _read_ahead[Item](items: Iterator[Item]) -> Iterator[Item]:
+    """Yield the items, while another thread makes the next one. None of them may be None."""
+    with ThreadPoolExecutor(1) as thread:
+        for item in thread.map(next, repeat(items), repeat(None), buffersize=1):
+            if item is None:
+                return
+            yield item
 
 
 def rows_reader(vector: Vector) -> Read:
