@@ -74,12 +74,13 @@ class MomentExchanges:
             )
         return 0
 
-    def are_square_means_due(self, period_steps: float) -> bool:
+    def are_square_means_due(self, period_steps: float, share_max: float) -> bool:
         """Count an offer on a fast link, and return whether it should carry second moments.
 
-        `period_steps` is the number of steps after which a block is averaged again.
+        `period_steps` is the number of steps after which a block is averaged again. At most `share_max` of the offers
+        carry them, or their cost would keep a long period long.
         """
-        self._square_means_credit += min(1.0, period_steps / MOMENTS_PERIOD_STEPS)
+        self._square_means_credit += min(share_max, period_steps / MOMENTS_PERIOD_STEPS)
         is_due = self._square_means_credit >= 1
         self._square_means_credit -= is_due
         return is_due

@@ -28,6 +28,8 @@ from gossip.kernels.blocks import BLOCK, add_to_rows
 from gossip.swarm.mixing.device_model import DeviceModel, Fence, Quantity
 
 SPARE_BUFFERS = 2  # of each size
+# A further one is dropped once in so many steps. The need varies, and filling new memory takes ten times as long.
+DROP_EVERY_STEPS = 8
 
 
 @dataclass(eq=False)
@@ -211,7 +213,8 @@ class Pipeline:
                 self._started.append(self._to_start.popleft())
             self._put_fence()
             complete += self._take_complete(blocking)
-            self._drop_spare_buffer()
+            if self.steps % DROP_EVERY_STEPS == 0:
+                self._drop_spare_buffer()
         finally:  # last, because the threads that this wakes would compete with the loop's
             for read in complete:
                 self._hand_over(read)

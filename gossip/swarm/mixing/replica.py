@@ -196,9 +196,8 @@ class Replica:
             self.projecting.are_factors_due |= with_moments
             with_moments = False
         elif with_square_means:
-            with_moments = self.policy.controls.second_moments > 0
-            if with_moments and by_age:
-                with_moments = self._moments.are_square_means_due(self.policy.rule_state.measured.current_period)
+            share, period = self.policy.controls.second_moments, self.policy.rule_state.measured.current_period
+            with_moments = self._moments.are_square_means_due(period, share) if by_age else share > 0
         if sends_projections:
             blocks_max = self._blocks_max_with_projections(bits, with_moments)
             fraction = min(fraction, (blocks_max - 1) / self.store.layout.exchanged)  # - 1: the count is rounded up

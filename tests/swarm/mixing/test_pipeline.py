@@ -72,8 +72,9 @@ def test_buffers_are_reused_and_spare_ones_are_freed(monkeypatch: pytest.MonkeyP
     loop = Loop(is_asynchronous=False)
     sizes = []
     monkeypatch.setattr(loop.model, "buffer", lambda size: sizes.append(size) or np.empty(size, np.float32))
-    for count in [8] * 10 + [1] * 10:
+    for count in [8, 1, 1, 1] * 2 + [1] * 60:
         copies = [loop.pipeline.copy(ALL) for _ in range(count)]
+        loop.pipeline.steps += 1
         loop.between_steps()
         for copy in copies:
             loop.pipeline.release(copy, ALL)

@@ -119,7 +119,7 @@ STREAMED = Measurements(
     ("changes", "period", "limit"),
     [
         pytest.param({}, 1.0 / 0.42 / 0.4, Limit.CPU, id="spare CPU time"),
-        pytest.param({"exchange_cpu_s": 0.6}, 0.6 / 0.075 / 0.4, Limit.CPU, id="the loop's time"),
+        pytest.param({"exchange_cpu_s": 0.6}, 0.6 / 0.1 / 0.4, Limit.CPU, id="the loop's time"),
         pytest.param({"round_trip_s": 2.4}, 6 * 3 / 2, Limit.ROUND_TRIP, id="memory for blocks in flight"),
         pytest.param({"window_bytes": 10.8e6}, 20, Limit.LINK, id="the link"),
         pytest.param({"cap_bytes_per_s": 15e6}, 10, Limit.CAP, id="the cap"),
@@ -133,6 +133,16 @@ def test_streamed_model_offers_in_every_step_as_much_as_its_tightest_limit_allow
     assert (pace.every_steps, pace.limit) == (1, limit)
     assert 1 / (2 * pace.offers * pace.blocks) == pytest.approx(period)
     assert 0.7 * pace.blocks * STREAMED.full_exchange_bytes <= 1e6 and (pace.slots - 1) * pace.blocks < 1 / 3
+
+
+@pytest.mark.parametrize(
+    ("changes", "has_budget"),
+    [({}, False), ({"cap_bytes_per_s": 1e9}, False), ({"cap_bytes_per_s": 15e6}, True), ({"window_bytes": 1e7}, True)],
+)
+def test_streamed_model_has_a_budget_only_where_bytes_are_the_limit(changes: dict, has_budget: bool) -> None:
+    """With a budget it would look ahead, which reads each block twice."""
+    pace = decide(replace(STREAMED, window_bytes_per_s=3e7, **changes))
+    assert (pace.budget < math.inf) == has_budget
 
 
 @pytest.mark.parametrize(("mbit", "by_age"), [(math.inf, True), (100, True), (10, False)])

@@ -25,8 +25,6 @@ class PaceConfig:
     # If the steps to a given loss fall with the power -a of the traffic, the run is shortest when exchanges take about
     # the share a of its time. Doubling the traffic saves 5 to 10 % of the steps, and more with non-IID data.
     cpu_share: float = 0.1
-    # The same for a streamed model, with any data. It can spend the whole budget, and little is gained near its end.
-    streamed_cpu_share: float = 0.075
     # The most cores that a streamed model's exchanges keep busy beside the loop. They run one at a time, so with more
     # they would queue up.
     background_cores_max: float = 0.42

@@ -142,7 +142,8 @@ def _with_form(pace: Decision, measurements: Measurements, config: PaceConfig) -
     is_link_fast = measurements.round_trip_s > 0 and (is_link_open or budget >= config.unsurveyed_budget)
     return replace(
         pace,
-        budget=budget,
+        # A streamed model always has a window. Saving bytes would cost it CPU time, which may be scarcer.
+        budget=math.inf if measurements.is_streamed and (is_link_open or pace.limit == Limit.CPU) else budget,
         by_age=measurements.is_streamed and is_link_fast,
         with_momentum=with_momentum,
         second_moments=measurements.second_moments * measurements.averages_moments,
@@ -182,8 +183,11 @@ def _divide_into_messages(pace: Decision, measurements: Measurements, config: Pa
 def time_budget(
     heterogeneity: float, is_rate_scaled: bool = False, is_streamed: bool = False, config: PaceConfig = DEFAULTS.pace
 ) -> float:
-    """Returns the share of the training time that exchanges may take. A scaled rate counts like non-IID data."""
-    return config.streamed_cpu_share if is_streamed else config.cpu_share * (1 + max(heterogeneity, is_rate_scaled))
+    """Returns the share of the training time that exchanges may take. A scaled rate counts like non-IID data.
+
+    A streamed model gets no more for either, since its threads beside the loop are then the limit.
+    """
+    return config.cpu_share * (1 if is_streamed else 1 + max(heterogeneity, is_rate_scaled))
 
 
 def min_steps_for_cpu_budget(
