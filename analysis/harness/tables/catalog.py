@@ -307,13 +307,15 @@ TIME_TO_LOSS = Benchmark(
             "DiLoCo, overlapped": ROUND_METHODS["DiLoCo"] | MODES["overlapped"] | {"bits": 0.125},  # only this column
             "DDP": {"method": "all-reduce", "bits": 0, "rate_factor": 2},
             "DDP with AdaScale": {"method": "adascale", "bits": 0, "rate_factor": 1},
+            "32 members: gossip": {"method": "gossip", "members": 32, "bits": 0},
+            "32 members: DDP": {"method": "all-reduce", "members": 32, "bits": 0, "rate_factor": 1},
         }.items()
     },
     columns={
         "0.025 bits": Column({"bits": 0.025, "overlaps": True}, time_to_loss, ".2f"),
         "0.125 bits": Column({"bits": 0.125}, time_to_loss, ".2f"),
         "1 bit": Column({"bits": 1, "method": "gossip"}, time_to_loss, ".2f"),
-        "free link": Column({"bits": 0, "overlaps": None}, time_to_loss, ".2f"),  # None excludes all but DDP
+        "free link": Column({"bits": 0, "overlaps": None}, time_to_loss, ".2f"),  # None excludes rounds
     },
 )
 NANOGPT = Benchmark(
@@ -351,6 +353,14 @@ HARD_CASES: dict[str, tuple[Case, dict[str, Case]]] = {
     "`small-gpt`": (
         {"recipe": "small-gpt"},
         {label: {"condition": name} for label, name in HARD_CONDITIONS.items()} | RAISED_RATE,
+    ),
+    "`tuned-small-gpt`": (
+        {"recipe": "tuned-small-gpt"},
+        {
+            "0.125 bits": {"condition": "medium-link"},
+            "0.125 bits, streamed": {"condition": "medium-link", "is_streamed": True},
+            "0.125 bits, 2 members": {"condition": "medium-link", "members": 2},
+        },
     ),
     "`muon-small-gpt`": ({"recipe": "muon-small-gpt"}, {"4 members": {}}),
     "`convnet`": (
@@ -581,6 +591,28 @@ LARGE = Benchmark(
         "MB": Column({"method": "gossip"}, "mb", ".0f"),
         "peak memory": Column({"method": "gossip"}, "memory", ".2f"),
         "CPU time": Column({"method": "gossip"}, "cpu", ".2f"),
+    },
+)
+GPU_PACE = Benchmark(
+    name="gpu-pace",
+    summary="How often two live members average a large model at a GPU's pace, and what that costs their loops.",
+    module="harness.tasks.gpu_pace",
+    kind="live",
+    heading="parameters, link",
+    lines={
+        label: {"optimizer": "adam", "method": "gossip"} | case
+        for label, case in {
+            **{f"{millions} M, unlimited": {"millions": millions} for millions in (44, 124, 500)},
+            "124 M, 100 mbit/s": {"millions": 124, "line": "100mbit"},
+        }.items()
+    },
+    columns={
+        "period": Column({}, "period", ".1f"),
+        "step over plain": Column({}, "step_over_plain", ".2f"),
+        "cores": Column({}, "cores", ".2f", False),
+        "bytes for each parameter": Column({}, "bytes_per_value", ".1f", False),
+        "sent, mbit/s": Column({}, "mbit_per_s", ".0f", False),
+        "joining, s": Column({}, "join_s", ".1f", False),
     },
 )
 LARGE_ON_A_BUDGET = Benchmark(

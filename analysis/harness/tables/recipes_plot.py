@@ -53,7 +53,7 @@ def by_machines() -> Figure:
 
 def by_case() -> Figure:
     """Draw the quality in each hard case, beside that of one machine."""
-    figure, panels = new_figure(len(HARD_CASES), width=15.0, height=3.8)
+    figure, panels = new_figure(len(HARD_CASES), width=2.5 * len(HARD_CASES), height=3.8)
     for panel, (group, (recipe, cases)) in zip(panels, HARD_CASES.items(), strict=True):
         labels = ["one machine", *cases]
         cells = [cell_values(SCALING, f"{group}: {label}", "loss or accuracy") for label in labels]

@@ -11,15 +11,14 @@ from functools import cache
 
 from gossip.rule import Rule
 from harness.tasks.recipes import rivals
-from harness.tasks.recipes.runner import RECIPES, Run, budgeted_link, simulate_swarm, train_one_process
+from harness.tasks.recipes.runner import FAST_LINK, RECIPES, Run, budgeted_link, simulate_swarm, train_one_process
 
 Figures = dict[str, float]
 
 LENGTH_FACTOR = 1.25  # between one run and the next
 LENGTH_MAX = 2.0
 # A length multiplies the recipe's steps for gossip and AdaScale, whose search begins at 1. For the other methods, it is
-# a share of one machine's time, and the search begins here.
-FIRST_TIME = 0.5
+# a share of one machine's time, and the search begins at the inverse root of the members.
 
 
 def shortest_run(
@@ -71,13 +70,14 @@ def figures(
         recipe: One of RECIPES, with a loss.
         method: A rival of rivals.py, or "gossip", which is given at least the recipe's steps.
         members: The number of machines.
-        bits: The link's upload for each parameter and step. DDP's link takes no time.
+        bits: The link's upload for each parameter and step. With 0, it is 1 gbit/s, and DDP's takes no time.
         rate_factor: Multiplies the recipe's rate.
         length_max: The length to beat, while tuning.
         **settings: The fields of `rivals.Rounds`.
     """
     run = Run(recipe, method, members, seed, rate_factor)
-    link = budgeted_link(bits, rivals.RivalLearner(run, 1).read().size, RECIPES[recipe].step_s)
+    parameters = rivals.RivalLearner(run, 1).read().size
+    link = budgeted_link(bits, parameters, RECIPES[recipe].step_s) if bits else FAST_LINK
 
     def train(length: float) -> Figures:
         if method == "gossip":
@@ -87,6 +87,6 @@ def figures(
             return rivals.train_ddp(run, length)
         return rivals.train_in_rounds(run, length, rivals.Rounds(**settings), link.upload_bytes_per_s)
 
-    first = length_max or (1.0 if method in ("gossip", "adascale") else FIRST_TIME)
+    first = length_max or (1.0 if method in ("gossip", "adascale") else members**-0.5)
     shortest = 1.0 if method == "gossip" else 0.0
     return shortest_run(train, _recipes_loss(recipe, seed), first, shortest, length_max or LENGTH_MAX)
