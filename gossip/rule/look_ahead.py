@@ -41,8 +41,11 @@ class OwnSteps(ABC):
     """Tells a member's own steps from what exchanges change. mixing/own_steps.py has one for each kind of model."""
 
     @abstractmethod
-    def follow(self, x: Floats, steps: int) -> Consecutive | None:
-        """Take note of `steps` more steps, which have led to the rule's values x. Return a new measurement, if any."""
+    def follow(self, x: Floats, steps: int, has_momentum: bool) -> Consecutive | None:
+        """Take note of `steps` more steps, which have led to the rule's values x. Return a new measurement, if any.
+
+        Without `has_momentum`, `last` is hardly of use, and need not be known.
+        """
 
     @abstractmethod
     def last(self, blocks: Blocks) -> Floats | None:
@@ -84,7 +87,7 @@ class LookAhead:
             self.forget()
             return
         self._followed += steps
-        if (changes := self.own_steps.follow(x, steps)) is not None:
+        if (changes := self.own_steps.follow(x, steps, has_momentum=self.steps >= 1)) is not None:
             self.steps = min(steps_max, changes.steps * self._expected_repeats(changes))
 
     def on_averaged(self, blocks: Blocks) -> None:

@@ -215,6 +215,14 @@ def test_streamed_member_knows_no_step_across_a_wait_or_a_download(event: str) -
     assert copy.result.done() and copy.mean_step() is None
 
 
+@pytest.mark.parametrize(("momentum", "is_delayed"), [(0.0, False), (0.9, True)])
+def test_streamed_member_reads_its_blocks_twice_only_with_momentum(momentum: float, is_delayed: bool) -> None:
+    member = Streamed(1, momentum)
+    copy = member.store.fetch(ALL, with_moments=False)
+    member.step()
+    assert copy.result.done() != is_delayed
+
+
 def test_streamed_member_on_a_fast_link_reads_its_blocks_once_and_holds_no_copy() -> None:
     member = Streamed(1)
     member.replica.policy.rule_state.budget = math.inf

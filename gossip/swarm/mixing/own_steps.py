@@ -36,7 +36,7 @@ class CopiedSteps(OwnSteps):
         self._change = np.zeros(0, np.float32)  # what those steps have changed
         self._interval = 1  # their number
 
-    def follow(self, x: Vector, steps: int) -> Consecutive | None:
+    def follow(self, x: Vector, steps: int, has_momentum: bool) -> Consecutive | None:
         if self._previous is None:
             self._previous, self._change = x.copy(), np.zeros_like(x)
             return None
@@ -75,8 +75,8 @@ class StreamedSteps(OwnSteps):
         self._store.release(self._sample)
         self._sample = None
 
-    def follow(self, x: Vector, steps: int) -> Consecutive | None:
-        self._store.earlier_readings = 1
+    def follow(self, x: Vector, steps: int, has_momentum: bool) -> Consecutive | None:
+        self._store.earlier_readings = int(has_momentum)
         if (sample := self._sample) is not None and not sample.result.done():
             return None
         changes = None
