@@ -7,7 +7,7 @@ The *offerer* and the *responder* see only each other's messages, but this audit
 - if the offerer rejects a part of its update as harmful, each coordinate either cancels or is unchanged;
 - the offerer moves without the responder only if the responder has rated the offerer's model as worse;
 - the responder moves without the offerer only in blocks that it has downloaded at low precision and not yet averaged;
-- a decodable block moves towards the offered values, never away from them, if both are taken where the nodes look;
+- a decodable block moves towards the offered values, never away from them, once both sides have looked ahead;
 - what the exchanges of a streamed model change in their copies reaches that model exactly once.
 """
 

@@ -234,10 +234,15 @@ def test_streamed_member_on_a_fast_link_reads_its_blocks_once_and_holds_no_copy(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("upload_bytes_per_s", [50_000, math.inf])
-def test_loop_looks_ahead_only_on_a_slow_link(
-    upload_bytes_per_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("upload_bytes_per_s", "is_large_copy", "expected"), [(50_000, False, 7), (math.inf, False, 0), (50_000, True, 0)]
+)
+def test_loop_looks_ahead_only_on_a_slow_link_and_within_its_memory(
+    upload_bytes_per_s: float, is_large_copy: bool, expected: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    rule = Rule(codec=Float32()) if is_large_copy else Rule()
+    if is_large_copy:
+        monkeypatch.setattr("gossip.loop.model.limits.STREAMED_ABOVE", 0)
     distances = [0.0]
     ahead = LookAhead.ahead
     monkeypatch.setattr(LookAhead, "ahead", lambda self, *rest: distances.append(self.steps) or ahead(self, *rest))
@@ -246,7 +251,7 @@ def test_loop_looks_ahead_only_on_a_slow_link(
         direction = 1e-3 * np.random.default_rng(number).standard_normal(100_000, np.float32)
         return np.ones(direction.size, np.float32), lambda x, _: x + direction, lambda _: 1.0
 
-    link = {"upload_bytes_per_s": upload_bytes_per_s, "step_s": 0.05, "folder": tmp_path}
+    link = {"upload_bytes_per_s": upload_bytes_per_s, "step_s": 0.05, "folder": tmp_path, "rule": rule}
     gossip.arrays.simulate(member, members=2, steps=120, scaling="none", seed=1, together=True, **link)
     # The median, since the first congestion window limits a fast link too.
-    assert len(distances) > 10 and np.median(distances) == (7.0 if upload_bytes_per_s < math.inf else 0.0)
+    assert len(distances) > 10 and np.median(distances) == expected

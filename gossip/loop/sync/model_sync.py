@@ -80,7 +80,8 @@ class ModelSync(LoopSteps):
             buffers=model.shared_buffers,
         )
         self.replica = Replica(self.store, seed, policy)
-        self.replica.policy.look_ahead = LookAhead(self.store.blocks, CopiedSteps(self.store))
+        if size <= limits.STREAMED_ABOVE:  # the check of a larger copy's memory does not allow for that
+            self.replica.policy.look_ahead = LookAhead(self.store.blocks, CopiedSteps(self.store))
         self.whole = CopiedModel(model, self.mirror, self.lock, lambda: self._must_overwrite)
         self._tensors = model.tensors
         self._has_batch_norm = bool(model.running_variances)

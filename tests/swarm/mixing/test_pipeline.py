@@ -10,8 +10,10 @@ import pytest
 from gossip.kernels.blocks import BLOCK
 from gossip.sim.array_model import ArrayModel
 from gossip.swarm.mixing.device_store import DeviceStore
+from gossip.swarm.mixing.moments import MomentExchanges
 from gossip.swarm.mixing.pipeline import Change, Copy, Pipeline
 from gossip.swarm.mixing.replica import Replica
+from gossip.swarm.mixing.statistics import ExchangeCounts
 
 BLOCKS = 12
 ALL = np.arange(BLOCKS, dtype=np.int32)
@@ -149,3 +151,11 @@ def test_blocks_chosen_by_age_take_turns_without_a_survey() -> None:
     assert sorted(np.concatenate(chosen)) == ALL.tolist() and replica.choose(3, 1 / 3, by_age=True) is None
     replica.store.pipeline.advance()
     assert replica.store.pipeline.moved_values == BLOCKS * BLOCK
+
+
+@pytest.mark.parametrize(("period", "expected"), [(7.5, 10), (60, 20), (float("inf"), 20)])
+def test_second_moments_go_with_more_offers_as_the_period_grows_but_only_up_to_a_share(
+    period: float, expected: int
+) -> None:
+    moments = MomentExchanges(DeviceStore(Loop().model, 0), ExchangeCounts(), 0)
+    assert sum(moments.are_square_means_due(period, share_max=0.25) for _ in range(80)) == expected
