@@ -47,6 +47,22 @@ def test_window_grows_until_queue_is_near_target() -> None:
     assert window.bytes == CONFIG.window_min_bytes
 
 
+def test_time_that_a_peer_takes_to_answer_does_not_excuse_a_queue() -> None:
+    """A streamed model answers after its step, which is no sign of a long path."""
+    windows = CongestionWindows()
+    for index, outbound_s in enumerate([0.01] * 4 + [0.8] * 4):
+        windows.on_trip(A, lags(outbound_s, 0.01), outbound_s + 3.0, 10_000, SATURATED, 3.0 * index)
+    assert windows.is_congested
+
+
+@pytest.mark.parametrize(("queue_s", "shrinks"), [(1.0, False), (4.0, True)])
+def test_queue_that_spreading_will_avoid_ends_the_slow_start_at_the_same_size(queue_s: float, shrinks: bool) -> None:
+    window = CongestionWindow(CONFIG.ours_target_s)
+    for _ in range(CONFIG.recent_trips):
+        window.on_trip(queue_s, 1_000, 1_000, now=0.0, avoidable_s=2.5)
+    assert window.is_congested and (window.bytes < CONFIG.window_first_bytes) == shrinks
+
+
 def test_a_window_that_is_not_used_does_not_grow() -> None:
     """An idle window that kept growing would no longer limit anything when traffic increases (RFC 7661)."""
     window = CongestionWindow(CONFIG.ours_target_s)

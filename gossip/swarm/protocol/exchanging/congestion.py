@@ -20,7 +20,12 @@ from collections import deque
 
 from gossip.swarm.protocol.exchanging.config import DEFAULTS, CongestionConfig
 from gossip.swarm.protocol.exchanging.packet_train import Arrival, PacketTrain
-from gossip.swarm.protocol.exchanging.queueing_delay import PEERS_MAX, ROUNDING_ERROR_MAX_S, QueueingDelay
+from gossip.swarm.protocol.exchanging.queueing_delay import (
+    PEERS_MAX,
+    ROUNDING_ERROR_MAX_S,
+    QueueingDelay,
+    ticks_to_signed_s,
+)
 from gossip.swarm.protocol.interface.bookkeeping import put_newest
 
 WINDOW_MAX_BYTES = 1 << 30
@@ -48,7 +53,14 @@ class CongestionWindow:
         self._busy_at = now
 
     def on_trip(
-        self, queue_s: float, size: float, in_flight: float, now: float, reserved: float = 0.0, start_growth: float = 2
+        self,
+        queue_s: float,
+        size: float,
+        in_flight: float,
+        now: float,
+        reserved: float = 0.0,
+        start_growth: float = 2,
+        avoidable_s: float = 0.0,
     ) -> None:
         """Adjust the window after a completed exchange.
 
@@ -65,6 +77,8 @@ class CongestionWindow:
             reserved: Bytes that count as in use even if they are not in flight. If the window limits the size of
                 exchanges, this is that size times the maximum number of open exchanges.
             start_growth: The factor by which the window grows in a round trip, until a queue builds up.
+            avoidable_s: How much of a queue will vanish once a step's messages are spread (spreading.py). That part
+                ends the slow start, but does not shrink the window.
         """
         config = self._config
         self._recent_delays.append(queue_s)
@@ -74,7 +88,8 @@ class CongestionWindow:
             and min(self._recent_delays) > self._target_s
         ):
             self.is_congested = True
-            self.bytes /= 2
+            if queue_s - avoidable_s > self._target_s:
+                self.bytes /= 2
         is_over_half_in_flight = self.bytes < 2 * in_flight
         is_over_half_in_use = self.bytes < 2 * max(in_flight, reserved)
         if self.is_congested:
@@ -84,7 +99,7 @@ class CongestionWindow:
             growth = self.bytes if is_queue_empty else min(self.bytes, config.small_exchange_bytes)
             if not is_over_half_in_use:
                 growth = 0.0
-            excess = min(1.0, max(0.0, queue_s / self._target_s - 1))
+            excess = min(1.0, max(0.0, (queue_s - avoidable_s) / self._target_s - 1))
             change = config.gain * (growth * (1 - excess) - excess * self.bytes)
             self.bytes += min(1.0, size / self.bytes) * change
         elif is_over_half_in_use and queue_s < self._target_s:
@@ -101,6 +116,7 @@ class CongestionWindows:
         self.train = PacketTrain()  # the first offers, which are sent back to back to measure the bandwidth
         # The shortest round trip to any peer; set to 0 if the connection is so slow that transmission time dominates.
         self._min_round_trip_s = math.inf
+        self._min_path_s = math.inf  # the same, without the time that the peer took to answer
         self.burst_s = 0.0  # queueing delay to tolerate because this node sends in bursts, at the end of each step
         self.local_window = CongestionWindow(config.ours_target_s, config)
         self._peer_windows: dict[bytes, CongestionWindow] = {}
@@ -138,6 +154,7 @@ class CongestionWindows:
         in_flight: tuple[float, float],
         now: float,
         reserved: tuple[float, float] = (0.0, 0.0),
+        avoidable_s: float = 0.0,
     ) -> None:
         """Adjust our window and the peer's after an answer.
 
@@ -151,29 +168,31 @@ class CongestionWindows:
             in_flight: See `CongestionWindow.on_trip`; a pair of (all peers, this peer).
             now: The current time in seconds.
             reserved: See `CongestionWindow.on_trip`; a pair of (all peers, this peer).
+            avoidable_s: See `CongestionWindow.on_trip`.
         """
         config = self._config
         is_plausible = self.queues.on_trip(peer, *lags, round_trip_s, now)
         window = self._peer_windows.get(peer) or CongestionWindow(config.theirs_target_s, config)
         put_newest(self._peer_windows, peer, window, PEERS_MAX)
         self._min_round_trip_s = min(self._min_round_trip_s, round_trip_s)
+        self._min_path_s = min(self._min_path_s, ticks_to_signed_s(sum(lags)) if is_plausible else round_trip_s)
         # Jitter grows with the length of a path, and looks like a queue. So the target is at least the one-way delay.
         # It is also at least as long as a burst. More would leave the link no busier, and the values staler.
-        tolerated_delay_s = max(0.0, max(self.burst_s, self._min_round_trip_s / 2) - config.ours_target_s)
+        tolerated_delay_s = max(0.0, max(self.burst_s, self._min_path_s / 2) - config.ours_target_s)
         peer_delay_s = (
             max(0.0, self.queues.remote_delay_s(peer) - tolerated_delay_s)
             if is_plausible
             else 2 * config.theirs_target_s
         )
         offer_transmission_s = self.train.add(Arrival(peer, now - round_trip_s, lags[0]))
-        delay_s = max(self.queues.local_delay_s(now), self.queues.remote_delay_s(peer))
+        delay_s = max(self.queues.local_delay_s(now), self.queues.longest_delay_s(peer))
         growth = min(BURST_GROWTH_MAX, max(2, self.burst_s / max(delay_s, ROUNDING_ERROR_MAX_S)))
         growth = growth if self.train.is_complete else 2  # the first delays are the baseline, so they look like 0
         # In `in_flight` and `reserved`, index 0 covers all peers and index 1 this peer. `lags[0]` is the offer's delay.
-        window.on_trip(peer_delay_s, size, in_flight[1], now, reserved[1], growth)
+        window.on_trip(peer_delay_s, size, in_flight[1], now, reserved[1], growth, avoidable_s)
         if is_plausible:
             own_delay_s = max(0.0, self.queues.local_delay_s(now) - tolerated_delay_s)
-            self.local_window.on_trip(own_delay_s, size, in_flight[0], now, reserved[0], growth)
+            self.local_window.on_trip(own_delay_s, size, in_flight[0], now, reserved[0], growth, avoidable_s)
         if offer_transmission_s and is_plausible:
             self._on_packet_train(size, offer_transmission_s, now)
 
@@ -186,7 +205,7 @@ class CongestionWindows:
         window_bytes = bytes_per_s * (self._min_round_trip_s + self._config.ours_target_s)
         if window_bytes < self._config.window_first_bytes / 2:
             self.local_window.on_slow_link(window_bytes, now)
-            self._min_round_trip_s = 0.0
+            self._min_round_trip_s = self._min_path_s = 0.0
 
     def forget(self, peer: bytes) -> None:
         """Drop the state of `peer`, whose link has closed."""

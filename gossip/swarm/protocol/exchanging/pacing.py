@@ -336,7 +336,11 @@ class Pacing:
             if self.decision.is_bandwidth_limited
             else (0.0, 0.0)
         )
-        self.windows.on_trip(event.peer, lags, now - sent_at, size, (bytes_to_all_peers, bytes_to_peer), now, reserved)
+        # A burst's queue only shows that spreading is due. Under an upload cap, spreading may never follow.
+        was_burst = sent_at < self.spreading.began_at if self.decision.spread_s else not self.windows.is_congested
+        avoidable_s = was_burst * max(0.0, self.measurements.step_s - self.measurements.queue_max_s)
+        in_flight = bytes_to_all_peers, bytes_to_peer
+        self.windows.on_trip(event.peer, lags, now - sent_at, size, in_flight, now, reserved, avoidable_s)
 
     def _is_first_cpu_estimate_due(self) -> bool:
         """Returns whether enough exchanges have just finished for a first estimate of their CPU time."""

@@ -141,6 +141,11 @@ class QueueingDelay:
             min(remote_delay_s for _, remote_delay_s in delays.recent) if delays is not None and delays.recent else 0.0
         )
 
+    def longest_delay_s(self, peer: bytes) -> float:
+        """Returns the longest recent delay on the way to that peer or back; 0 if unknown."""
+        delays = self._peers.get(peer)
+        return max(map(max, delays.recent), default=0.0) if delays is not None else 0.0
+
     def median_remote_delay_s(self) -> float:
         """Returns the median delay in the peers' connections; 0 if unknown."""
         return statistics.median_low([self.remote_delay_s(peer) for peer in self._peers]) if self._peers else 0.0

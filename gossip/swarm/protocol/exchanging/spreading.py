@@ -16,36 +16,45 @@ from gossip.swarm.protocol.interface.messages import PayloadKind
 
 
 class Spreading:
-    """Holds offers and answers back, in order, so that as many bytes as in the last step would take `span_s`."""
+    """Holds offers and answers back, in order, so that those of a step leave at an even rate over `span_s`."""
 
     def __init__(self) -> None:
-        self._held: deque[tuple[float, SendPayload]] = deque()  # with the time to send it
-        self._step_ended_at = self._span_s = 0.0
-        self._bytes = self._previous_bytes = 0  # since the last step, and before it
+        self.began_at = math.inf  # since when every step has had a span
+        self._held: deque[SendPayload] = deque()
+        self._held_bytes = 0
+        self._ends_at = -math.inf  # by when all must have left
+        self._sent_at = -math.inf  # of the last message
+        self._sent_bytes = 0
 
     def on_step(self, span_s: float, now: float) -> None:
         """Begin a step's messages. With a span of 0, they are sent at once."""
-        self._step_ended_at, self._span_s = now, span_s
-        self._previous_bytes, self._bytes = self._bytes, 0
+        self.began_at = min(self.began_at, now) if span_s else math.inf
+        self._ends_at = now + span_s
+        self._sent_at, self._sent_bytes = now, 0
 
     def filter(self, effects: list[Effect], now: float, is_training: bool) -> list[Effect]:
         """Return the effects without the messages that must wait, and with those that have waited long enough."""
-        if not (self._span_s or self._held):
+        if now >= self._ends_at and not self._held:
             return effects
         passed: list[Effect] = []
         for effect in effects:
             if isinstance(effect, SendPayload) and effect.header.kind in (PayloadKind.OFFER, PayloadKind.ANSWER):
-                share = min(1.0, self._bytes / self._previous_bytes) if self._previous_bytes else 0.0
-                self._held.append((self._step_ended_at + share * self._span_s, effect))
-                self._bytes += len(effect.body)
+                self._held.append(effect)
+                self._held_bytes += len(effect.body)
             else:
                 passed.append(effect)
-        while self._held and (self._held[0][0] <= now or not is_training):
-            _, message = self._held.popleft()
+        while self._held and (self.next_deadline() <= now or not is_training):
+            message = self._held.popleft()
+            self._sent_at, self._sent_bytes = now, len(message.body)
+            self._held_bytes -= self._sent_bytes
             # The partner measures the link's delay from this time stamp.
             header = replace(message.header, sent_at=stamp(now))
             passed.append(SendPayload(message.peer, header, message.body))
         return passed
 
     def next_deadline(self) -> float:
-        return self._held[0][0] if self._held else math.inf
+        """Return when the last message has had its share of the remaining time. Each further one brings that closer."""
+        if not self._held:
+            return math.inf
+        share = self._sent_bytes / max(1, self._sent_bytes + self._held_bytes)
+        return self._sent_at + share * max(0.0, self._ends_at - self._sent_at)
