@@ -69,6 +69,11 @@ def test_member_that_has_lagged_is_not_reported_as_harmful() -> None:
 
 
 @pytest.mark.slow
+def test_capped_member_is_not_ignored_for_the_distance_that_its_cap_causes() -> None:
+    run_trial(17, Kind.SMALL)
+
+
+@pytest.mark.slow
 def test_member_with_a_very_low_cap_still_exchanges() -> None:
     """Its replies to probes alone are more than its cap."""
     run_trial(26, Kind.SMALL)

@@ -86,6 +86,7 @@ class Defence:
             median_magnitude = float(np.median(np.abs(model_values[::sample_stride])))
             return max(rms(before[is_judged]), median_magnitude)
 
+        self._policy.outliers.on_blocks(store_update.peer, blocks.size)
         distance = Distance.of(applied, is_judged)
         if not self._policy.is_near(store_update.peer, distance, own_norm):
             return 0.0

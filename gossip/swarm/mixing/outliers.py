@@ -13,11 +13,13 @@ some class is ignored. The other members then move closer together, m shrinks, a
 Both limits are widened for a peer that trains at another speed, and when exchanges are rare. They grow with the square
 root of the speed ratio or of the time between exchanges. The reason is that unusual data move a model in proportion to
 the number of steps, while gradient noise moves it only in proportion to the square root. For a peer that is more than
-LINEAR_SPEED_RATIO times as fast, the limits grow linearly with its speed.
+LINEAR_SPEED_RATIO times as fast, the limits grow linearly with its speed. A peer on a slow link counts as a fast one,
+since it also makes more steps than the others for each block that it exchanges.
 
 Nearer peers can still do harm by pulling the same way in every exchange. So once `peers_min` peers are known, an update
 is *clipped*: it moves us no further than that of a peer at ordinary_ratio * m, widened in the same way (He, Karimireddy
-and Jaggi 2022, arXiv 2202.01545). The peer moves in full, so an honest one stays near, and is rarely clipped.
+and Jaggi 2022, arXiv 2202.01545). The peer moves in full, so an honest one stays near, and is rarely clipped. A slow
+link does not widen this limit.
 
 An outlier is still moved towards this node's model in each exchange, so it recovers once its fault is fixed. A swarm of
 two has no meaningful median. Each member then compares the distance with its own *drift*, the distance that its own
@@ -61,6 +63,7 @@ USUAL_PERIOD_STEPS = 25  # number of steps in which the whole model is averaged 
 LINEAR_SPEED_RATIO = 6
 # Caps the widening of the limits for rare exchanges, so that a wrong learning rate is detected on any link and machine.
 RARE_EXCHANGE_FACTOR_MAX = 4
+RARITY_DECAY = 0.95  # in each exchange; partners are random, so the gaps between a few exchanges say little
 
 
 class Distance(NamedTuple):
@@ -129,6 +132,13 @@ class _Peer:
     own_steps: int = 0
     recent_steps: float = 0.0  # decaying sums of the increments of both step counts
     recent_own_steps: float = 0.0
+    # Decaying sums of the blocks in its exchanges with us, decoded or not, and of its steps from one to the next.
+    recent_blocks: float = 0.0
+    steps_between: float = 0.0
+
+    @property
+    def steps_per_block(self) -> float:
+        return (1 + self.steps_between) / (1 + self.recent_blocks)
 
     @property
     def speed(self) -> float:
@@ -158,11 +168,19 @@ class Outliers:
             # Follow an increase immediately, because the drift of the first steps may be almost 0.
             self.own_drift = max(drift, self._geometric_average(self.own_drift, drift))
 
+    def on_blocks(self, key: bytes, blocks: int) -> None:
+        """Record the size of an exchange with a peer."""
+        peer = self._peer(key)
+        peer.recent_blocks = RARITY_DECAY * peer.recent_blocks + blocks
+
     def on_steps(self, key: bytes, steps: int, own_steps: int) -> None:
         """Record how many steps a peer claims to have made by now, and how many we have."""
         peer = self._peer(key)
         decay = 1 - 1 / self._config.min_observations
-        peer.recent_steps = decay * peer.recent_steps + max(0, steps - peer.steps)
+        new_steps = max(0, steps - peer.steps)
+        peer.recent_steps = decay * peer.recent_steps + new_steps
+        if peer.recent_blocks:
+            peer.steps_between = RARITY_DECAY * peer.steps_between + new_steps
         peer.recent_own_steps = decay * peer.recent_own_steps + own_steps - peer.own_steps
         peer.steps = steps
         peer.own_steps = own_steps
@@ -268,7 +286,7 @@ class Outliers:
         `typical` is the typical distance m.
         """
         config = self._config
-        limit_factor = self._limit_factor(peer, others)
+        limit_factor = max(self._limit_factor(peer, others), _factor_for_speed(self._rarity(peer, others)))
         limit = config.outlier_ratio * limit_factor * max(self.peak, typical)
         if typical > 0.0 and current > limit and current > ROUNDING_SHARE * own_norm():
             return True
@@ -282,8 +300,14 @@ class Outliers:
         rare_exchange_factor = min(RARE_EXCHANGE_FACTOR_MAX, max(1 / speed, self.period / USUAL_PERIOD_STEPS))
         if not others:  # the distance builds up over several exchanges, and our own drift covers only the last one
             return DRIFT_RATIO * max(speed, 1 / speed, rare_exchange_factor)
-        # Early in a run all steps point the same way, so a much faster member is ahead in proportion to its speed.
-        return max(math.sqrt(max(speed, rare_exchange_factor)), speed if speed > LINEAR_SPEED_RATIO else 1.0)
+        return max(math.sqrt(rare_exchange_factor), _factor_for_speed(speed))
+
+    @staticmethod
+    def _rarity(peer: _Peer, others: list[_Peer]) -> float:
+        """Return how many times more steps than a typical peer this one makes for each block that we exchange."""
+        if not peer.recent_blocks:  # projections are judged without blocks
+            return 1.0
+        return peer.steps_per_block / median_low(member.steps_per_block for member in (peer, *others))
 
     def _peer(self, key: bytes) -> _Peer:
         if key not in self._peers:
@@ -316,6 +340,11 @@ class Outliers:
 
     def _geometric_average(self, mean: float, value: float) -> float:
         return float(mean * (value / mean) ** (1 / self._config.min_observations)) if mean else value
+
+
+def _factor_for_speed(speed: float) -> float:
+    """Early in a run all steps point the same way, so a much faster member is ahead in proportion to its speed."""
+    return speed if speed > LINEAR_SPEED_RATIO else math.sqrt(max(1.0, speed))
 
 
 def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norm_ratio_min: float) -> list[bytes]:

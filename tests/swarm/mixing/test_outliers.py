@@ -91,6 +91,26 @@ def test_much_faster_peer_may_be_further(outliers: Outliers, steps: int, is_acce
     assert run_rounds(outliers, healthy=1, other=30, count=1) == [is_accepted]
 
 
+@pytest.mark.parametrize(("blocks", "is_accepted"), [(100, False), (50, False), (10, True)])
+def test_peer_on_a_slow_link_may_be_further(outliers: Outliers, blocks: int, is_accepted: bool) -> None:
+    for steps in range(10, 310, 10):
+        for key, size, distance in ((HEALTHY, 100, 1), (OTHER, blocks, 30)):
+            outliers.on_steps(key, steps, steps)
+            outliers.on_blocks(key, size)
+            verdict = accepts(outliers, key, distance)
+    assert verdict == is_accepted and (OTHER in outliers.ignored) != is_accepted
+
+
+def test_steps_before_the_first_exchange_do_not_make_a_link_look_slow(outliers: Outliers) -> None:
+    for steps in range(10, 10_000, 10):
+        outliers.on_steps(HEALTHY, steps, steps)
+        outliers.on_blocks(HEALTHY, 100)
+        accepts(outliers, HEALTHY, 1)
+    outliers.on_steps(OTHER, 10_000, 10_000)
+    outliers.on_blocks(OTHER, 100)
+    assert not accepts(outliers, OTHER, 30)
+
+
 def test_outlier_stays_ignored_when_the_healthy_peer_has_left(outliers: Outliers) -> None:
     run_rounds(outliers, healthy=1, other=50)
     assert not any(accepts(outliers, OTHER, 50) for _ in range(5 * CONFIG.horizon))
