@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Container
+from collections.abc import Collection, Container
 from typing import Any
 
 
@@ -21,7 +21,11 @@ def subclasses(cls: type) -> list[type]:
 
 def instances(*bases: type) -> list[Any]:
     """Return the living instances of these Python classes. This reads the whole heap, so call it rarely."""
-    classes = {cls for base in bases for cls in subclasses(base)}
+    return direct_instances({cls for base in bases for cls in subclasses(base)})
+
+
+def direct_instances(classes: Collection[type]) -> list[Any]:
+    """Like `instances`, but without subclasses. It takes longer with each class."""
     return [found for found in gc.get_referrers(*classes) if type(found) in classes] if classes else []
 
 

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from gossip.torch.instances import instances
+from gossip.torch.instances import direct_instances, instances
 from gossip.torch.values.blocks import strided_sample
 from gossip.torch.values.buffers import Lookup
 from gossip.torch.values.moving_average import PREFIX, MovingAverage, find_average
@@ -40,17 +40,17 @@ class OtherAverage:
 
 def _untrained_copies(model: nn.Module) -> list[nn.Module]:
     shapes = [tensor.shape for tensor in model.parameters()]
-    found = instances(type(model), Optimizer)
-    # Never read their `.grad`: that can crash PyTorch while another thread resets it.
-    groups = [group for each in found if isinstance(each, Optimizer) for group in getattr(each, "param_groups", ())]
-    optimized = {id(tensor) for group in groups for tensor in group["params"]}
-    return [
+    copies = [
         other
-        for other in found
-        if type(other) is type(model)
-        and other is not model
+        for other in direct_instances({type(model)})
+        if other is not model
         and hasattr(other, "_modules")
         and not other._load_state_dict_post_hooks  # as a member of a swarm has
         and shapes == [None if tensor.is_meta else tensor.shape for tensor in other.parameters()]
-        and optimized.isdisjoint(map(id, other.parameters()))
     ]
+    if not copies:
+        return []  # the search for optimizers would stall the loop for longer still
+    # Never read their `.grad`: that can crash PyTorch while another thread resets it.
+    groups = [group for optimizer in instances(Optimizer) for group in getattr(optimizer, "param_groups", ())]
+    optimized = {id(tensor) for group in groups for tensor in group["params"]}
+    return [other for other in copies if optimized.isdisjoint(map(id, other.parameters()))]
