@@ -12,7 +12,7 @@ from typing import Any
 def _nms(boxes: Any, scores: Any, iou_threshold: float) -> Any:
     from ultralytics.utils.nms import TorchNMS
 
-    return TorchNMS.nms(boxes, scores, iou_threshold)
+    return TorchNMS.fast_nms(boxes, scores, iou_threshold)  # its `nms` would call this function again
 
 
 ops = SimpleNamespace(nms=_nms)
