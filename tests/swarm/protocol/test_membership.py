@@ -234,6 +234,17 @@ def test_any_message_from_the_target_prevents_suspicion(membership: Membership, 
     assert state_of(membership, A) == State.DEAD
 
 
+@pytest.mark.parametrize(("sender", "asks_others"), [(A, False), (B, True)])
+def test_others_are_not_asked_about_a_target_that_we_have_heard(
+    membership: Membership, sender: bytes, asks_others: bool
+) -> None:
+    """Indirect probes would take a tenth of a slow link, just because it is full."""
+    wait_for_probe(membership, A, now=0.0)
+    membership.on_heard(sender, now=2.1)
+    effects = membership.on_tick(2.0 + PROBE_TIMEOUT_S, [A, B])
+    assert bool(sent_messages(effects, msg.PingRequest)) == asks_others
+
+
 def test_probe_timeout_adapts_to_round_trip_time() -> None:
     """Answers after the timeout are measured too. A single slow answer is ignored."""
     probes = Probes()

@@ -471,11 +471,13 @@ class Membership:
         return [Send(target, msg.Ping(number, updates))]
 
     def _on_probe_timeout(self, number: int, probe: Probe, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        if probe.on_behalf_of is not None or probe.helpers is not None:
+        # A target that we have heard is alive. Its answer waits on a full link, which indirect probes would fill more.
+        if probe.on_behalf_of is not None or probe.has_heard_target:
             del self._probes[number]
-            if probe.on_behalf_of is not None or self.members.state_of(probe.target) != State.ALIVE:
-                return []
-            if probe.has_heard_target:  # it is alive, and its answer waits behind other data on a full link
+            return []
+        if probe.helpers is not None:
+            del self._probes[number]
+            if self.members.state_of(probe.target) != State.ALIVE:
                 return []
             return self._suspect(self.members[probe.target], now, "no answer, directly or through others")
         candidates = [peer for peer in linked if peer != probe.target and self.is_alive(peer)]
