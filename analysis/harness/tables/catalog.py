@@ -307,6 +307,10 @@ TIME_TO_LOSS = Benchmark(
             "DiLoCo, overlapped": ROUND_METHODS["DiLoCo"] | MODES["overlapped"] | {"bits": 0.125},  # only this column
             "DDP": {"method": "all-reduce", "bits": 0, "rate_factor": 2},
             "DDP with AdaScale": {"method": "adascale", "bits": 0, "rate_factor": 1},
+            "8 members: gossip": {"method": "gossip", "members": 8, "bits": 0.125},
+            "8 members: SparseLoCo, overlapped": ROUND_METHODS["SparseLoCo"]
+            | MODES["overlapped"]
+            | {"members": 8, "bits": 0.125},
             "32 members: gossip": {"method": "gossip", "members": 32, "bits": 0},
             "32 members: DDP": {"method": "all-reduce", "members": 32, "bits": 0, "rate_factor": 1},
         }.items()
