@@ -57,6 +57,7 @@ from harness.tables.catalog import (
     RECIPES,
     RESNET,
     SCALING,
+    TIME_TO_LOSS,
 )
 
 PLOTS = (
@@ -66,6 +67,16 @@ PLOTS = (
     (BYTES, "frontier.png", documents.plot),
     (RECIPES, "recipes.png", recipes_plot.by_machines),
     (SCALING, "scaling.png", recipes_plot.by_case),
+    (
+        TIME_TO_LOSS,
+        "time-to-loss.png",
+        partial(
+            range_plot.figure,
+            TIME_TO_LOSS,
+            {column: column for column in TIME_TO_LOSS.columns},
+            "time to the recipe's loss, as a share of one machine's",
+        ),
+    ),
     (BANDWIDTH, "bandwidth.png", bandwidth_plot.figure),
     (
         RESNET,
