@@ -39,7 +39,6 @@ from harness.tables import (
     caps_plot,
     curve_plot,
     documents,
-    nanogpt,
     race_plot,
     range_plot,
     recipes_plot,
@@ -52,7 +51,6 @@ from harness.tables.catalog import (
     BYTES,
     HEALTHY,
     LANGUAGE_MODEL,
-    NANOGPT,
     RACE,
     RECIPES,
     RESNET,
@@ -61,7 +59,6 @@ from harness.tables.catalog import (
 )
 
 PLOTS = (
-    (NANOGPT, "nanogpt.png", lambda: nanogpt.figure(rows.read(NANOGPT.name))),
     (RACE, "race.png", race_plot.figure),
     (RACE, "upload-caps.png", caps_plot.figure),
     (BYTES, "frontier.png", documents.plot),

@@ -7,14 +7,14 @@
 #
 # ## What a link is worth
 #
-# Here 2, 4 and 8 machines divide the steps of nanoGPT's recipe, on links of 10, 100 and 1,000 mbit/s.
-# `python analysis/run.py nanogpt` draws the plot, and [Results](../RESULTS.md#nanogpt) has the method and the numbers.
+# Here several machines train a small transformer to the loss that one machine reaches. A link's speed is given in
+# bits for each parameter and step. `python analysis/run.py time-to-loss` draws the plot, and
+# [Results](../RESULTS.md#time-to-the-recipes-loss) has the method and the numbers.
 #
-# ![Loss against seconds, for gossip, DDP, local SGD and one machine](../results/nanogpt.png)
+# ![The time to that loss, for gossip and tuned rivals](../results/time-to-loss.png)
 #
-# **What to see:** DDP's loss does not depend on the link, but its time does. Gossip's time hardly depends on the link,
-# because nobody waits, but its loss does: on a slow link, the members' models are averaged less often. That costs two
-# machines nothing, four a little, and eight a lot.
+# **What to see:** a slower link costs time, and not quality. On a 40 times slower link, gossip takes about twice as
+# long. Rivals that wait for the link are slower than gossip, but some that overlap their sending are faster.
 #
 # ## Choosing an upload cap
 #

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from functools import partial
 
 from gossip.sim.bad_members import ATTACKS
-from harness.tables import nanogpt
 from harness.tables.benchmark import Benchmark, Case, Column
 from harness.tables.derived import accuracy_change, cost_to_target, quality, share_of_pooled_gain, speedup, time_to_loss
 from harness.tables.rows import Row
@@ -321,27 +320,6 @@ TIME_TO_LOSS = Benchmark(
         "1 bit": Column({"bits": 1, "method": "gossip"}, time_to_loss, ".2f"),
         "free link": Column({"bits": 0, "overlaps": None}, time_to_loss, ".2f"),  # None excludes rounds
     },
-)
-NANOGPT = Benchmark(
-    name="nanogpt",
-    summary="Loss and time of nanoGPT's recipe on three speeds of link, beside DDP and local SGD.",
-    module="harness.tasks.recipes.links",
-    live_method="gossip-live",
-    heading="machines: method",
-    seeds=(41,),
-    lines={"1: the recipe": {"method": "alone", "members": 1}}
-    | {
-        f"{members}: {label}": case | {"members": members}
-        for members in nanogpt.MEMBERS
-        for label, case in {
-            **{f"gossip, {mbit:,} mbit/s": {"method": "gossip", "mbit": mbit} for mbit in nanogpt.LINKS_MBIT},
-            **({"gossip, 100 mbit/s, live": {"method": "gossip-live", "mbit": 100}} if members == 2 else {}),
-            "DDP": {"method": "all-reduce"},
-            **{f"local SGD, every {period}": {"method": "local", "period": period} for period in nanogpt.PERIODS},
-        }.items()
-    },
-    columns={"loss": Column({}, "loss", ".3f"), "MB": Column({}, "MB", ",.0f")}
-    | {f"seconds at {mbit:,}": Column({}, partial(nanogpt.seconds_on, mbit), ",.0f") for mbit in nanogpt.LINKS_MBIT},
 )
 HARD_CONDITIONS = {
     "0.025 bits": "slow-link",

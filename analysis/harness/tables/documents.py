@@ -13,9 +13,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from harness.cli import markdown_table
-from harness.tables import frontier_plot, nanogpt, rows
+from harness.tables import frontier_plot, rows
 from harness.tables.benchmark import Benchmark, is_current
-from harness.tables.catalog import BENCHMARKS, BYTES, NANOGPT, PROGRAMS, RACE, RACE_METHODS, RACE_SCENARIOS, RECIPES
+from harness.tables.catalog import (
+    BENCHMARKS,
+    BYTES,
+    PROGRAMS,
+    RACE,
+    RACE_METHODS,
+    RACE_SCENARIOS,
+    RECIPES,
+    TIME_TO_LOSS,
+)
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -99,13 +108,9 @@ def table(benchmark: Benchmark) -> str:
 
 def headlines() -> str:
     """Return the Markdown list of headline results for README.md."""
-    stored = rows.read(NANOGPT.name)
 
-    def result(mbit: int, row: rows.Row) -> str:
-        return f"{row.figures['loss']:.2f} in {nanogpt.seconds_on(mbit, row):,.0f} s"
-
-    def of(mbit: int, /, **case: object) -> str:
-        return result(mbit, nanogpt.find(stored, **case)[0])
+    def share(line: str) -> str:
+        return f"{statistics.median(cell_values(TIME_TO_LOSS, line, '0.125 bits')):.0%}"
 
     def gpt(members: int, column: str) -> float:
         return statistics.median(cell_values(RECIPES, f"`gpt`, {members}", column))
@@ -117,8 +122,10 @@ def headlines() -> str:
         "**Your recipe's model, sooner.** On a fast link, four simulated machines train nanoGPT's recipe to a loss of "
         f"{gpt(4, 'gossip'):.2f}, in {gpt(4, 'its share of the time'):.0%} of the time that one needs for "
         f"{gpt(1, 'the recipe'):.2f}.",
-        f"**On slow links.** At 10 mbit/s, the four reach {of(10, method='gossip', members=4, mbit=10)}, local SGD "
-        f"{result(10, nanogpt.best_local_sgd(stored, 4, 10))}, and DDP {of(10, method='all-reduce', members=4)}.",
+        f"**On slow links.** With 0.125 bits for each parameter and step, four reach a smaller transformer's loss in "
+        f"{share('gossip')} of the time. Tuned DiLoCo needs {share('DiLoCo, blocking')} and SparseLoCo "
+        f"{share('SparseLoCo, blocking')}; if they overlap their sending, {share('DiLoCo, overlapped')} and "
+        f"{share('SparseLoCo, overlapped')}.",
         f"**Unedited.** Two live members share the steps of `trl sft` with LoRA, and end at a loss of "
         f"{tuned('two members')}; one process ends at {tuned('one process')}.",
     ]

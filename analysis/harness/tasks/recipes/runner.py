@@ -184,17 +184,12 @@ def _conditions(run: Run, link: Conditions, parameters: int) -> Conditions:
     return replace(link, churn_per_min=60 * CHURN / (run.steps * step_s)) if run.condition == "churn" else link
 
 
-def simulate_swarm(
-    run: Run,
-    rule: Rule,
-    link: Conditions = FAST_LINK,
-    new_learner: Callable[[Run, int], Learner] = Learner,
-) -> dict[str, float]:
+def simulate_swarm(run: Run, rule: Rule, link: Conditions = FAST_LINK) -> dict[str, float]:
     """Return the final model's quality, a member's megabytes, and the run's time as a share of one machine's."""
     finished: dict[int, Learner] = {}
 
     def make_loop(number: int) -> UserLoop:
-        learner = new_learner(run, number)
+        learner = Learner(run, number)
 
         def on_end() -> Score:
             finished[number] = learner
