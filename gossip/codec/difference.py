@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip.codec.bits import pack_bits, take_array
+from gossip.codec.bits import take_array
 from gossip.codec.body import Encoded, Part, Reader, join, malformed, name_parts
 from gossip.codec.interface import Vector
-from gossip.kernels import differences
+from gossip.kernels import bit_packing, differences
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
 NAME = "difference"
@@ -50,12 +50,11 @@ class Rounded(NamedTuple):
         if self.bits == FLOAT32_BITS:
             values += np.frombuffer(self.parts[0], "<f4").reshape(values.shape)
             return values
-        planes = (np.unpackbits(np.frombuffer(part, np.uint8), bitorder="little") for part in reversed(self.parts))
-        symbols = next(planes).astype(np.uint16)
-        for plane in planes:
-            symbols += symbols
-            symbols += plane
-        differences.add_levels(symbols.reshape(values.shape), self.spacings, self.bits, values)
+        planes = np.array([np.frombuffer(part, np.uint8) for part in self.parts])
+        symbols = np.empty((2, *values.shape), np.uint8)
+        for byte, its_planes in zip(symbols, np.split(planes, [8]), strict=True):
+            bit_packing.merge_planes(its_planes, byte.ravel())
+        differences.add_levels(symbols, self.spacings, self.bits, values)
         return values
 
 
@@ -79,12 +78,15 @@ def encode_difference(values: Vector, bits: int, is_relative_to_initial: bool) -
     header = *name_parts(NAME), Part("form", bytes([bits, is_relative_to_initial]), is_incompressible=True)
     if bits == FLOAT32_BITS:
         return join(*header, Part("difference", values.astype("<f4").tobytes()))
-    symbols, spacings = np.empty(values.shape, np.uint16), np.empty(len(values), np.float32)
+    symbols, spacings = np.empty((2, *values.shape), np.uint8), np.empty(len(values), np.float32)
     differences.round_to_symbols(values, peaks_of(values), bits, symbols, spacings)
+    planes = np.empty((bits, values.size // 8), np.uint8)
+    for byte, its_planes in zip(symbols, np.split(planes, [8]), strict=True):
+        bit_packing.split(byte.ravel(), its_planes)
     return join(
         *header,
         Part("spacing", spacings.astype("<f4").tobytes()),
-        *(Part("difference", pack_bits(symbols & (1 << bit) != 0)) for bit in range(bits)),
+        *(Part("difference", plane.tobytes()) for plane in planes),
     )
 
 

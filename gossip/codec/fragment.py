@@ -21,7 +21,11 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 # uplink are repeatedly declared dead before their first fragment arrives.
 FRAGMENTS = 64
 BLOCKS_MIN = 32  # the limits on the number of blocks per fragment
-BLOCKS_MAX = 256
+USUAL_BLOCKS_MAX = 256
+# A fragment costs each side about a millisecond, however small it is. So a large model has this many larger ones, as
+# far as their float32 values fit into a message. Each takes a second if the whole download takes a quarter of an hour.
+LARGE_MODEL_FRAGMENTS = 1024
+BLOCKS_MAX = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +96,8 @@ def quantised(x: NDArray[np.float32]) -> tuple[NDArray[np.float32], NDArray[np.i
 
 def blocks_per_fragment(n_blocks: int) -> int:
     """Return how many blocks a fragment has; the last one may have fewer."""
-    return min(BLOCKS_MAX, max(BLOCKS_MIN, -(-n_blocks // FRAGMENTS)))
+    usual = min(USUAL_BLOCKS_MAX, max(BLOCKS_MIN, -(-n_blocks // FRAGMENTS)))
+    return min(BLOCKS_MAX, max(usual, -(-n_blocks // LARGE_MODEL_FRAGMENTS)))
 
 
 def fragment_count(n_blocks: int) -> int:

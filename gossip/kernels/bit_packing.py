@@ -155,8 +155,8 @@ def unpack(planes, signs, levels):
 def split(symbols, planes):
     """Split `symbols`, uint8[n] with n a multiple of 8, into bit `planes`, uint8[bits, n / 8]."""
     words = symbols.view(np.uint64)
-    for byte in range(words.size):
-        for bit in range(planes.shape[0]):
+    for bit in range(planes.shape[0]):  # in this order, the inner loop is vectorised
+        for byte in range(words.size):
             planes[bit, byte] = to_plane(words[byte], bit)
 
 

@@ -1,6 +1,7 @@
 """Rounds blocks to evenly spaced levels for a model's download, and restores them (codec/difference.py).
 
 A block has 2^bits levels, which lie half a spacing off the multiples of the spacing. Its *symbols* number them from 0.
+They are kept as uint8[2, n, BLOCK], the low bytes and then the high ones, which are quick to split into bit planes.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ def find_peaks(values, peaks):
 
 @kernel(fastmath={"reassoc"})
 def round_to_symbols(values, peaks, bits, symbols, spacings):
-    """Write the symbols, uint16[n, BLOCK], and the spacings, float32[n], of finite `values` with these `peaks`."""
+    """Write the symbols and the spacings, float32[n], of finite `values` with these `peaks`."""
     half_count = np.float32(2 ** (bits - 1))
     for n in range(peaks.size):
         scale = half_count / max(peaks[n], np.float32(1e-30))
@@ -29,7 +30,9 @@ def round_to_symbols(values, peaks, bits, symbols, spacings):
         for c in range(BLOCK):
             scaled = values[n, c] * scale
             below = min(max(np.floor(scaled), -half_count), half_count - np.float32(1.0))
-            symbols[n, c] = np.int32(below + half_count)
+            symbol = np.int32(below + half_count)
+            symbols[0, n, c] = symbol
+            symbols[1, n, c] = symbol >> 8
             squares += scaled * scaled
             products += scaled * (below + np.float32(0.5))
         # Multiplying the spacing by <scaled, scaled> / <scaled, levels> makes the error orthogonal to the values.
@@ -38,8 +41,9 @@ def round_to_symbols(values, peaks, bits, symbols, spacings):
 
 @kernel
 def add_levels(symbols, spacings, bits, values):
-    """Add what `symbols`, uint16[n, BLOCK], stand for to `values`, float32[n, BLOCK]."""
+    """Add what `symbols` stand for to `values`, float32[n, BLOCK]."""
     middle = np.float32(2 ** (bits - 1) - 0.5)
     for n in range(spacings.size):
         for c in range(BLOCK):
-            values[n, c] += (np.float32(symbols[n, c]) - middle) * spacings[n]
+            symbol = np.float32(symbols[0, n, c]) + np.float32(256) * np.float32(symbols[1, n, c])
+            values[n, c] += (symbol - middle) * spacings[n]

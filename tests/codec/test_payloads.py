@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 
 from gossip.codec.answer import Answer, Copies, decode_answer, encode_answer
 from gossip.codec.body import LZ4_FLAG, Encoded, Part, Reader, join
+from gossip.codec.difference import FLOAT32_BITS, encode_difference
 from gossip.codec.fragment import (
     BLOCKS_MAX,
     BLOCKS_MIN,
@@ -203,7 +204,10 @@ def test_fragment_round_trip(index: int) -> None:
     assert_equal(decode_fragment(encode_fragment(fragment).body, n_blocks, index), fragment)
 
 
-@pytest.mark.parametrize(("n_blocks", "count"), [(1, 1), (398, 13), (64 * 256, 64), (MODEL_BLOCKS_MAX, 4_096)])
+@pytest.mark.parametrize(
+    ("n_blocks", "count"),
+    [(1, 1), (398, 13), (64 * 256, 64), (1 << 17, 512), (1 << 19, 1_024), (MODEL_BLOCKS_MAX, 1_049)],
+)
 def test_fragments_cover_the_model_within_the_size_limit(n_blocks: int, count: int) -> None:
     """Fragments must be small, because a liveness probe may queue behind one.
 
@@ -230,6 +234,8 @@ def test_largest_offer_and_answer_fit_into_a_body(bits: int, has_momentum: bool)
 def test_the_largest_fragment_fits_into_a_body() -> None:
     fragment = random_fragment(np.random.default_rng(1), BLOCKS_MAX)
     assert len(encode_fragment(fragment).body) <= BODY_BYTES_MAX
+    unrounded = np.random.default_rng(1).standard_normal((BLOCKS_MAX, BLOCK), np.float32)
+    assert len(encode_difference(unrounded, FLOAT32_BITS, False).body) <= BODY_BYTES_MAX
 
 
 def test_answer_bit_planes_are_compressed_and_sizes_reported() -> None:

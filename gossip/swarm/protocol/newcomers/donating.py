@@ -28,7 +28,7 @@ from gossip.swarm.protocol.members.membership import Membership, is_alive_with_m
 
 JOINERS_MAX = 4  # maximum number of newcomers that are served concurrently; each occupies a *slot*
 # Maximum number of fragments being prepared for one newcomer (this matches joining.PENDING_REQUESTS_MAX), and for all
-# newcomers. A fragment has at most 133,600 bytes, so these limits bound the memory to 1.6 MB.
+# newcomers. A fragment has at most 522 kB, so these limits bound the memory to 6 MB.
 SERVING_PER_JOINER_MAX = 3
 SERVING_MAX = JOINERS_MAX * SERVING_PER_JOINER_MAX
 # Replaces SERVING_PER_JOINER_MAX if fragments are sent as differences from the initial weights. Such fragments may be
