@@ -47,6 +47,9 @@ class GainConfig:
     adam_movement_power: float = 0.6
     # A further member then counts less, by this power. At 0, two members at a tuned rate end 2 % worse on a slow link.
     adam_worth_power: float = 0.4
+    # Beyond so many members for each unit of gain, a step counts more, by the cube root. With the square root, 32
+    # members reach the recipe's loss without any margin. Four members have none to spend.
+    spare_members: float = 4.0
     short_run_steps: float = 60.0  # a run of this many steps on each member may move twice as fast
     # A recipe of at most so many steps is not shortened, and the worth of a longer one grows with the square of its
     # length. The optimizer's moments need time to settle: shortened, a run of 70 steps ends 4 % worse.

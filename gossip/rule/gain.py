@@ -14,6 +14,9 @@ to reduce each other's noise:
     worth = min(n, gain, sqrt(gain r(n))) sqrt(r(m) / r(n)) / (1 + heterogeneity^2),
             but at least 1, and no more than `worth_for_length`
 
+Members that the gain leaves unused still remove noise. So the worth is multiplied by the cube root of m / (4 gain), if
+that is above 1, but by at most r(m). Here m counts only with 1 - heterogeneity.
+
 Without Adam, the worth has n - (n - 1) f in place of its first n. That matters for two members with large batches.
 With Adam, the gain is then raised by up to min(n, 1 + heterogeneity), as far as movement and rise allow.
 
@@ -90,10 +93,14 @@ def decide(situation: Situation, config: GainConfig = GAIN) -> Gain:
     high_share = min(1.0, situation.signal_share * config.signal_margin)
     share = high_share if situation.is_adam else situation.signal_share
     machines = _machines(close, share, situation.speed)
-    all_machines = _machines(_averaged_members(situation, config.noise_period), share, situation.speed)
+    averaged = _averaged_members(situation, config.noise_period)
+    all_machines = _machines(averaged, share, situation.speed)
     # SGD's rate is often as high as the signal bears, so a further member counts for at most its share of noise.
     useful = close if situation.is_adam else close - max(0.0, close - max(1.0, situation.speed)) * high_share
     worth = min(worth_max, min(useful, gain, math.sqrt(gain * machines)) * math.sqrt(all_machines / machines))
+    # Where the gain leaves most members unused, a step has far less noise than the recipe's, and fewer steps suffice.
+    peers = max(1.0, (1 - situation.heterogeneity) * averaged / max(1.0, situation.speed))  # those with like data
+    worth *= max(1.0, min(math.cbrt(peers / (config.spare_members * gain)), _machines(peers, high_share, 1.0)))
     # Non-IID members undo a part of each other's steps.
     worth /= 1 + config.non_iid_discount * situation.heterogeneity**2
     worth = min(worth / reserved, worth_for_length(situation.recipe_steps, config))
