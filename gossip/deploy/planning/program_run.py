@@ -120,9 +120,10 @@ def _predict_pace(look: Look, outlook: Outlook, members: int, link: Link) -> _Pa
 
     sync_s = 0.0 if is_streamed else look.sync_s
     step_s, blocks = outlook.step_s, 0.0
+    bucket_s = controller.DEFAULTS.congestion.bucket_s
     for _ in range(PACE_ROUNDS):
         latency_s = link.round_trip_s + background_s(blocks) / network_factor
-        latency_s += min(blocks * model_bytes / link.bytes_per_s, controller.DEFAULTS.pace.capped_exchange_s)
+        latency_s += min(blocks * model_bytes / link.bytes_per_s, bucket_s)
         measurements = controller.Measurements(
             step_s=step_s,
             step_cpu_s=step_s,
@@ -132,7 +133,7 @@ def _predict_pace(look: Look, outlook: Outlook, members: int, link: Link) -> _Pa
             round_trip_s=latency_s,
             full_exchange_bytes=model_bytes,
             cap_bytes_per_s=spare_bytes_per_s,
-            burst_s=is_streamed * step_s,
+            bucket_s=max(bucket_s, is_streamed * step_s),
             share=NEEDED_SHARE,
             headroom=Rule.headroom,
             is_rate_scaled=look.scales_rate,

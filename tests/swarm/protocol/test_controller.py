@@ -111,7 +111,7 @@ def test_a_cap_never_enlarges_an_offer(parameters: float, step_s: float, round_t
 # 124 million parameters on a fast link. One side of averaging them all takes 0.15 s of the loop, and 1 s beside it.
 STREAMED = Measurements(
     is_streamed=True, parameters=124_000_000, full_exchange_bytes=108e6, step_s=0.4, step_cpu_s=0.4, round_trip_s=0.8,
-    exchange_cpu_s=0.15, background_s=1.0, is_link_slow=True, window_bytes=1e9, headroom=64, burst_s=0.4,
+    exchange_cpu_s=0.15, background_s=1.0, is_link_slow=True, window_bytes=1e9, headroom=64, bucket_s=0.4,
 )  # fmt: skip
 
 

@@ -43,9 +43,6 @@ class PaceConfig:
     # A peer that takes more than this many exchange intervals to answer is chosen less often, because the offered
     # parameters cannot be offered to another peer in the meantime.
     slow_periods: float = 4
-    # Under an upload cap, an exchange is sized to take this long at the capped rate. A higher value causes bursts, and
-    # a lower value spends more bytes on headers.
-    capped_exchange_s: float = 0.2
     # If a cap or a link below this rate limits the exchanges, offers use a more compact encoding. At such rates, that
     # encoding costs at most 4 % of a core extra.
     compact_below_bytes_per_s: float = 2e6
@@ -116,7 +113,8 @@ class CongestionConfig:
     base_delay_s: float = 60.0
     # Capacity of the token bucket, in seconds of sending at the upload cap. The bucket may also go into debt by the
     # same amount before peers' offers are refused. The cap is thus exceeded by at most 4 % in any 10 s. A smaller
-    # bucket wastes bandwidth whenever the operating system does not schedule the process.
+    # bucket wastes bandwidth whenever the operating system does not schedule the process. It also spends more on
+    # headers, since an exchange under the cap is as large as the bucket.
     bucket_s: float = 0.2
     # Maximum bucket capacity for a streamed model, whose node accumulates tokens during a step. A larger bucket refills
     # more slowly, so that its bursts stay within the cap. At this capacity, 3/4 of the cap remains usable.

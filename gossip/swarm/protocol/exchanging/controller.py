@@ -42,9 +42,8 @@ class Measurements:
     queue_s: float = 0.0  # the further time that both messages spend in queues
     full_exchange_bytes: float = 0.0  # bytes of the offer plus the answer for the whole model, without momentum
     cap_bytes_per_s: float = math.inf  # upload cap
-    # If the node can send only between steps: the size of one burst, in seconds of sending at the upload cap.
-    burst_s: float = 0.0
-    queue_max_s: float = math.inf  # how long such a burst may wait in the link's queue
+    bucket_s: float = DEFAULTS.congestion.bucket_s  # what may be sent at once, in seconds of sending at the cap
+    queue_max_s: float = math.inf  # how long a streamed model's burst may wait in the link's queue
     window_bytes: float = math.inf  # congestion window
     is_link_slow: bool = False  # whether congestion was detected recently
     link_bytes_per_s: float = math.inf  # the speed of a congested link
@@ -307,7 +306,7 @@ def _limit_to_upload_cap(
     cap = measurements.cap_bytes_per_s
     size = pace.blocks * measurements.full_exchange_bytes
     every_s = pace.every_steps * measurements.step_s
-    exchange_s = max(config.capped_exchange_s, measurements.burst_s)
+    exchange_s = measurements.bucket_s
     if size <= 0 or size <= min(exchange_s, every_s) * cap:
         return pace
     blocks = min(pace.blocks, exchange_s * cap / measurements.full_exchange_bytes)

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip.swarm.protocol.exchanging.config import DEFAULTS, DeadlineConfig
-from gossip.swarm.protocol.exchanging.queueing_delay import lag, stamp
+from gossip.swarm.protocol.exchanging.queueing_delay import PEERS_MAX, lag, stamp
 from gossip.swarm.protocol.interface import events as ev
 from gossip.swarm.protocol.interface.bookkeeping import Backoff, SmoothedTime, put_newest
 from gossip.swarm.protocol.interface.events import Effect, Emit
@@ -37,7 +37,6 @@ ANSWERED_OFFERS_MAX = 512
 ANSWERING_MAX = 8  # maximum number of offers being answered concurrently; further offers are refused as BUSY
 # Replaces OPEN_MAX and ANSWERING_MAX for a streamed model, whose exchanges take a few steps and start many at a time.
 STREAMED_OPEN_MAX = 128
-ROUND_TRIPS_MAX = 64  # maximum number of peers whose round-trip times are stored
 
 
 @dataclass(slots=True)
@@ -423,7 +422,7 @@ class Exchanges:
 
     def _record_round_trip(self, peer: bytes, seconds: float) -> None:
         """Records a round-trip time. After the first measurement, outliers (as from a paused peer) are clipped."""
-        put_newest(self._round_trips, peer, self._round_trips.get(peer) or SmoothedTime(), ROUND_TRIPS_MAX)
+        put_newest(self._round_trips, peer, self._round_trips.get(peer) or SmoothedTime(), PEERS_MAX)
         for trip in (self._overall_round_trip, self._round_trips[peer]):
             trip.measure(min(seconds, 2 * self._timeout_s(trip)) if trip.mean_s else seconds)
         self._update_round_trip()

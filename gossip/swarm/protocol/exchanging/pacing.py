@@ -396,7 +396,7 @@ class Pacing:
             queue_s=queue_s,
             full_exchange_bytes=self._offer_bytes + self._answer_bytes,
             cap_bytes_per_s=self.bucket.bytes_per_s,
-            burst_s=self.bucket.depth_s if self._is_streamed else 0.0,
+            bucket_s=self.bucket.depth_s,
             queue_max_s=self._burst_max_s or math.inf,
             window_bytes=self.windows.total_bytes,
             is_link_slow=self.windows.is_congested or self._is_streamed,

@@ -28,7 +28,7 @@ TICKS_PER_S = 10_000  # timestamps count ticks of 0.1 ms
 TIMESTAMP_MODULUS = 2**32  # timestamps wrap around at this value, every five days; only differences are used
 ROUNDING_ERROR_MAX_S = 2 / TICKS_PER_S  # largest rounding error of two timestamps, in seconds
 
-PEERS_MAX = 64
+PEERS_MAX = 64  # whose delays, round trips and windows are stored
 
 
 def stamp(now: float) -> int:
