@@ -288,6 +288,8 @@ ROUND_METHODS = {
     "SparseLoCo": {"method": "sparse", "rate_factor": 4, "period": 16},
 }
 MODES = {"blocking": {"overlaps": False, "wait": 0.25}, "overlapped": {"overlaps": True}}
+# A slow recipe's tuning starts from the stand-in's best settings and time.
+BEST_RIVAL = {"first_length": 0.3, "method": "sparse", "overlaps": True, "rate_factor": 8, "period": 2}
 TIME_TO_LOSS = Benchmark(
     name="time-to-loss",
     summary="How soon gossip and tuned rivals reach the loss of a recipe on one machine.",
@@ -310,6 +312,8 @@ TIME_TO_LOSS = Benchmark(
             "8 members: SparseLoCo, overlapped": ROUND_METHODS["SparseLoCo"]
             | MODES["overlapped"]
             | {"members": 8, "bits": 0.125},
+            "`gpt`: gossip": {"recipe": "gpt", "method": "gossip", "bits": 0.125},
+            "`gpt`: SparseLoCo, overlapped": {"recipe": "gpt", "bits": 0.125} | BEST_RIVAL,
             "32 members: gossip": {"method": "gossip", "members": 32, "bits": 0},
             "32 members: DDP": {"method": "all-reduce", "members": 32, "bits": 0, "rate_factor": 1},
         }.items()

@@ -60,6 +60,7 @@ def figures(
     members: int,
     bits: float = 0.0,
     rate_factor: float = 1.0,
+    first_length: float = 0.0,
     length_max: float = 0.0,
     **settings: float,
 ) -> Figures:
@@ -72,6 +73,7 @@ def figures(
         members: The number of machines.
         bits: The link's upload for each parameter and step. With 0, it is 1 gbit/s, and DDP's takes no time.
         rate_factor: Multiplies the recipe's rate.
+        first_length: A guess of the result, which saves runs.
         length_max: The length to beat, while tuning.
         **settings: The fields of `rivals.Rounds`.
     """
@@ -87,6 +89,6 @@ def figures(
             return rivals.train_ddp(run, length)
         return rivals.train_in_rounds(run, length, rivals.Rounds(**settings), link.upload_bytes_per_s)
 
-    first = length_max or (1.0 if method in ("gossip", "adascale") else members**-0.5)
+    first = length_max or first_length or (1.0 if method in ("gossip", "adascale") else members**-0.5)
     shortest = 1.0 if method == "gossip" else 0.0
     return shortest_run(train, _recipes_loss(recipe, seed), first, shortest, length_max or LENGTH_MAX)
