@@ -312,8 +312,8 @@ TIME_TO_LOSS = Benchmark(
             "8 members: SparseLoCo, overlapped": ROUND_METHODS["SparseLoCo"]
             | MODES["overlapped"]
             | {"members": 8, "bits": 0.125},
-            "`gpt`: gossip": {"recipe": "gpt", "method": "gossip", "bits": 0.125},
-            "`gpt`: SparseLoCo, overlapped": {"recipe": "gpt", "bits": 0.125} | BEST_RIVAL,
+            "nanoGPT: gossip": {"recipe": "gpt", "method": "gossip", "bits": 0.125},
+            "nanoGPT: SparseLoCo, overlapped": {"recipe": "gpt", "bits": 0.125} | BEST_RIVAL,
             "32 members: gossip": {"method": "gossip", "members": 32, "bits": 0},
             "32 members: DDP": {"method": "all-reduce", "members": 32, "bits": 0, "rate_factor": 1},
         }.items()
