@@ -1,4 +1,4 @@
-# A meeting point, from the image that deploy/Containerfile makes: docs/nodes.md
+# A meeting point, from the image that deploy/Containerfile makes: docs/reference/nodes.md
 name: gossip-meet
 
 services:

@@ -1,4 +1,4 @@
-# A swarm on this machine, from the image that deploy/Containerfile makes: docs/clusters.md
+# A swarm on this machine, from the image that deploy/Containerfile makes: docs/reference/clusters.md
 name: gossip
 
 x-node: &node

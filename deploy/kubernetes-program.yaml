@@ -1,4 +1,4 @@
-# Your own program in pods with one GPU each. It needs your image, and a Secret named gossip: docs/clusters.md
+# Your own program in pods with one GPU each. It needs your image, and a Secret named gossip: docs/reference/clusters.md
 apiVersion: v1
 kind: Service
 metadata:

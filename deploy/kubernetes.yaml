@@ -1,4 +1,4 @@
-# A swarm of pods. It needs the image that deploy/Containerfile makes, and a Secret named gossip: docs/clusters.md
+# A swarm of pods. It needs the image that deploy/Containerfile makes, and a Secret named gossip: docs/reference/clusters.md
 apiVersion: v1
 kind: Service
 metadata:

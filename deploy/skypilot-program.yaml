@@ -1,4 +1,4 @@
-# Your own program on GPU machines that SkyPilot rents. Call sky from the checkout's folder: docs/clusters.md
+# Your own program on GPU machines that SkyPilot rents. Call sky from the checkout's folder: docs/reference/clusters.md
 name: gossip
 workdir: .
 num_nodes: 4

@@ -1,4 +1,4 @@
-# A swarm on machines that SkyPilot rents. Call sky from the checkout's folder: docs/clusters.md
+# A swarm on machines that SkyPilot rents. Call sky from the checkout's folder: docs/reference/clusters.md
 name: gossip
 workdir: .
 num_nodes: 4

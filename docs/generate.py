@@ -6,6 +6,7 @@ import inspect
 import json
 import re
 import textwrap
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, get_type_hints
@@ -21,6 +22,7 @@ from gossip.commands.cli import cli
 from gossip.commands.sections import SECTIONS
 
 FOLDER = Path(__file__).parent / "reference"
+COMMON_FROM = 3  # an option that so many commands have is described once
 
 
 def prose(text: str) -> str:
@@ -48,28 +50,53 @@ def commands() -> Iterator[str]:
     yield (
         "This is the text of `gossip COMMAND --help`. SPEC is an [experiment file](keys.md), or the name of one that "
         "comes with gossip. RUN is a run's folder, or its name under `runs/`. See also "
-        "[files, JSON and exit statuses](../commands.md)."
+        "[files, JSON and exit statuses](files.md)."
     )
     links = {title: ", ".join(f"[{name}](#gossip-{name})" for name in names) for title, names in SECTIONS.items()}
     yield table(("task", "commands"), links.items())
+    common = common_options()
     for title, names in SECTIONS.items():
         yield f"## {title}"
         for name in names:
-            yield from command_section(f"gossip {name}", cli.commands[name])
+            yield from command_section(f"gossip {name}", cli.commands[name], common)
+    yield "## Common options"
+    yield table(("option", "meaning"), common)
 
 
-def command_section(name: str, command: click.Command) -> Iterator[str]:
+def option_rows(command: click.Command) -> list[tuple[str, str]]:
+    options = [param for param in command.params if isinstance(param, click.Option) and not param.hidden]
+    return [(option_name(option), option_meaning(option)) for option in options]
+
+
+def visible_commands(command: click.Command) -> Iterator[click.Command]:
+    yield command
+    for child in command.commands.values() if isinstance(command, click.Group) else ():
+        if not child.hidden:
+            yield from visible_commands(child)
+
+
+def common_options() -> list[tuple[str, str]]:
+    """Return the options that several commands have alike, with the most frequent meaning of each name."""
+    counts = Counter(row for command in visible_commands(cli) for row in option_rows(command))
+    rarest_first = [row for row, count in reversed(counts.most_common()) if count >= COMMON_FROM]
+    return sorted(dict(rarest_first).items())
+
+
+def command_section(name: str, command: click.Command, common: Sequence[tuple[str, str]]) -> Iterator[str]:
     children = command.commands if isinstance(command, click.Group) else {}
     arguments = [argument_name(param) for param in command.params if isinstance(param, click.Argument)]
     yield f"### {name}"
     yield fenced(" ".join([name, "COMMAND" if children else "[OPTIONS]", *arguments]))
     for text in filter(None, (command.help, command.epilog)):
         yield from map(help_paragraph, inspect.cleandoc(text).split("\n\n"))
-    if options := [param for param in command.params if isinstance(param, click.Option) and not param.hidden]:
-        yield table(("option", "meaning"), ((option_name(param), option_meaning(param)) for param in options))
+    rows = option_rows(command)
+    if own := [row for row in rows if row not in common]:
+        yield table(("option", "meaning"), own)
+    if shared := [row[0] for row in rows if row in common]:
+        yield f"[Common options](#common-options): {', '.join(shared)}."
     for word, child in children.items():
         if not child.hidden:
-            yield from command_section(f"{name} {word}", child)
+            yield from command_section(f"{name} {word}", child, common)
 
 
 def help_paragraph(text: str) -> str:
@@ -109,7 +136,7 @@ def keys() -> Iterator[str]:
     yield "# Experiment keys"
     yield (
         "Everything outside `[node]` must be the same on all nodes, or they refuse each other. "
-        "[Tune and scale](../experiment.md) has an example file."
+        "[Experiments](experiment.md) has an example file."
     )
     default_experiment = spec.from_table({"model": {"preset": "mlp"}})
     yield key_table(
@@ -122,7 +149,7 @@ def keys() -> Iterator[str]:
         yield docstring.partition("\n\n")[0]
         yield key_table(docstring, kinds, defaults_of(section(), kinds), f"{name}.")
     yield "## Layers"
-    yield "`model.layers` is a list of these. There are also [presets](../models.md)."
+    yield "`model.layers` is a list of these. There are also [presets](models.md)."
     yield fenced((inspect.getdoc(layers) or "").rpartition("\n\n")[2])
 
 

@@ -1,7 +1,7 @@
 """Peer-to-peer gossip SGD: train one neural network together, with no server.
 
 `import gossip` is deliberately fast: NumPy and Numba are imported only when a name from api.py is first used.
-docs/glossary.md defines the terms of this package.
+docs/reference/glossary.md defines the terms of this package.
 """
 
 from pathlib import Path

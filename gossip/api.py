@@ -2,7 +2,7 @@
 
 `import gossip` exports these names. Nothing here writes to standard output or installs signal handlers: a
 KeyboardInterrupt stops all nodes that were started and propagates to the caller. Errors are raised as GossipError with
-a one-sentence message. docs/python.md has examples.
+a one-sentence message. docs/reference/python.md has examples.
 """
 
 from __future__ import annotations
@@ -323,7 +323,7 @@ def simulate(
         time_s: The limit on virtual time.
         workload: "real", "quadratic" (a very cheap objective), or "none" (nodes only exchange messages).
         together: Whether all nodes start at the same time, instead of joining a running swarm.
-        bad: Malicious nodes, such as "3:flip" (docs/simulate.md). The result covers only the honest nodes.
+        bad: Malicious nodes, such as "3:flip" (docs/reference/simulate.md). The result covers only the honest nodes.
         rule: A `gossip.rule.Rule`: the update rule and codec of all nodes.
         folder: The run's folder. Default: runs/NAME.
         data_dir: A folder that holds the data files.

@@ -1,4 +1,4 @@
-"""Tests for the Python API, its error messages, and the examples in docs/python.md."""
+"""Tests for the Python API, its error messages, and the examples in docs/reference/python.md."""
 
 from __future__ import annotations
 
@@ -141,12 +141,12 @@ def test_documented_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     pyplot.switch_backend("agg")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "digit.png").write_bytes((CHECKOUT / "docs" / "digit.png").read_bytes())
-    text = (CHECKOUT / "docs" / "python.md").read_text(encoding="utf-8")
+    text = (CHECKOUT / "docs" / "reference" / "python.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     names: dict[str, Any] = {}
     for block in blocks:
         # tests/system/test_owner.py tests `gossip.connect` against running nodes.
         if "gossip.connect" not in block:
             small = block.replace("400_000", "40_000").replace("nodes=20", "nodes=3")
-            exec(compile(small, "docs/python.md", "exec"), names)
+            exec(compile(small, "docs/reference/python.md", "exec"), names)
     assert len(blocks) >= 6 and names["labels"]

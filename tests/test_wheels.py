@@ -1,9 +1,9 @@
-"""Checks that gossip installs without a compiler on every platform listed in docs/windows.md.
+"""Checks that gossip installs without a compiler on every platform listed in docs/reference/windows.md.
 
 It also checks that no extra conflicts with the runtime requirements.
 
 Dependencies are resolved with uv, because pip evaluates environment markers only for the current machine. uv is allowed
-to choose source distributions, as a user's installer would. Only releases up to the date given in docs/windows.md are
+to choose source distributions, as a user's installer would. Only releases up to the date given in docs/reference/windows.md are
 considered, so a new upload cannot change the result.
 """
 
@@ -23,7 +23,7 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("wheels")]
 
 CHECKOUT = Path(__file__).parents[1]
-WINDOWS_DOC = (CHECKOUT / "docs/windows.md").read_text(encoding="utf-8")
+WINDOWS_DOC = (CHECKOUT / "docs/reference/windows.md").read_text(encoding="utf-8")
 PYTHON = (CHECKOUT / ".python-version").read_text().strip()
 EXTRAS = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 PLATFORMS = {

@@ -86,7 +86,7 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** nearly all offered blocks are in the left half, where the drift is largest. There are a few
-# exceptions, because drift is not the only thing that [the update rule](../../docs/algorithm.md) weighs. The other
+# exceptions, because drift is not the only thing that [the update rule](../../ALGORITHM.md) weighs. The other
 # blocks keep drifting until a later exchange takes them.
 
 # %% [markdown]

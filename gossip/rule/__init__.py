@@ -1,6 +1,6 @@
 """The update rule, which adjusts a node's learning rate and decides which parameters it averages with its peers.
 
-docs/algorithm.md explains it, and how to replace it.
+ALGORITHM.md explains it, and docs/reference/rule.md how to replace it.
 """
 
 from gossip.rule.layout import Layout

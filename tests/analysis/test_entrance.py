@@ -15,6 +15,7 @@ from harness.listing import USER_SCRIPTS, bench_scripts
 from harness.tables.catalog import BENCHMARKS
 
 SCRIPTS = [*ANALYSIS.glob("*.py"), *bench_scripts()]
+TOP_PAGES = "README", "ARCHITECTURE", "ALGORITHM"
 
 
 def imported_packages(path: Path) -> set[str]:
@@ -47,7 +48,7 @@ def test_list_says_what_each_table_and_script_measures(
 
 def test_bench_holds_the_scripts_that_are_cited_and_no_others() -> None:
     """A script stays only while a page or a comment of the product rests on its measurement."""
-    pages = [*CHECKOUT.glob("docs/**/*.md"), CHECKOUT / "README.md", CHECKOUT / "ARCHITECTURE.md"]
+    pages = [*CHECKOUT.glob("docs/**/*.md"), *(CHECKOUT / f"{name}.md" for name in TOP_PAGES)]
     files = [*pages, ANALYSIS / "RESULTS.md", *CHECKOUT.glob("gossip/**/*.py")]
     cited = {name for path in files for name in re.findall(r"bench/(\w+\.py)", path.read_text(encoding="utf-8"))}
     assert cited == {path.name for path in bench_scripts()}

@@ -82,7 +82,7 @@ def test_commands_explain_an_unknown_deployment(tmp_path: Path, monkeypatch: pyt
     assert "lab, other; say which with --name" in CliRunner().invoke(deploy, ["down"]).output
 
 
-@pytest.mark.parametrize(("page", "block"), [("deploy", 1), ("clusters", 1), ("clusters", 2)])
+@pytest.mark.parametrize(("page", "block"), [("deploy", 1), ("reference/clusters", 1), ("reference/clusters", 2)])
 def test_hostfiles_in_the_manual_are_valid(page: str, block: int, tmp_path: Path) -> None:
     """Users copy these examples verbatim. `block` selects one of the page's text code blocks, counting from 1."""
     text = (DOCS / f"{page}.md").read_text(encoding="utf-8").split("```text\n")[block].partition("```")[0]

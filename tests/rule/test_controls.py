@@ -265,7 +265,7 @@ def test_layout_masks_untrained_values() -> None:
 
 
 def test_the_manual_gives_every_setting_with_its_default() -> None:
-    page = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8")
+    page = Path(__file__).parents[2].joinpath("docs/reference/rule.md").read_text(encoding="utf-8")
     assert not [field.name for field in fields(Rule)[2:] if f"| `{field.name}` | {field.default} |" not in page]
 
 
@@ -278,7 +278,7 @@ def test_invalid_subclass_raises_with_its_name(overrides: dict) -> None:
 
 @pytest.mark.slow
 def test_example_rule_in_the_manual_trains_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8")
+    page = Path(__file__).parents[2].joinpath("docs/reference/rule.md").read_text(encoding="utf-8")
     names = {}
     monkeypatch.chdir(tmp_path)
     exec(page.split("```python")[1].split("```")[0], names)

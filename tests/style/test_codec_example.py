@@ -1,4 +1,4 @@
-"""Tests that the worked example in docs/algorithm.md agrees with the real weight compression codec.
+"""Tests that the worked example in ALGORITHM.md agrees with the real weight compression codec.
 
 Two nodes, i and j, average one block of 256 weights. Node i sends an "offer" with its quantised weights. Node j updates
 its own weights and sends that update back as the "answer", which i subtracts.
@@ -17,7 +17,7 @@ from gossip.codec.lattice import LatticeCoder
 from gossip.codec.offer import Offer, encode_offer
 from gossip.kernels.blocks import BLOCK
 
-PAGE = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8")
+PAGE = Path(__file__).parents[2].joinpath("ALGORITHM.md").read_text(encoding="utf-8")
 SECTION = PAGE.partition("## The codec, by example")[2].partition("\n## ")[0]
 # The largest difference between the two nodes' weights at which j can still decode the offer.
 RANGE = 1.0

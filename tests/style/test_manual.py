@@ -13,10 +13,17 @@ from gossip.builtin.spec.experiment import TOP_LEVEL
 from gossip.swarm.protocol.exchanging.config import PaceConfig
 
 README_WORDS_MAX = 1_400
+MANUAL_WORDS_MAX = 12_000
 
 
 def test_the_readme_is_short() -> None:
     assert handwritten_words((CHECKOUT / "README.md").read_text(encoding="utf-8")) <= README_WORDS_MAX
+
+
+def test_the_manual_is_short_enough_to_finish() -> None:
+    """What only some readers need belongs in docs/reference/."""
+    pages = [*CHECKOUT.glob("docs/*.md"), *CHECKOUT.glob("docs/tutorials/*.md")]
+    assert sum(handwritten_words(page.read_text(encoding="utf-8")) for page in pages) <= MANUAL_WORDS_MAX
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pytest
 from gossip.commands.cli import cli
 
 CHECKOUT = Path(__file__).parents[2]
-PAGES = [CHECKOUT / name for name in ("README.md", "SECURITY.md", "deploy/README.md")]
+PAGES = [CHECKOUT / name for name in ("README.md", "SECURITY.md", "ALGORITHM.md", "deploy/README.md")]
 PAGES += sorted(CHECKOUT.glob("docs/**/*.md"))
 FENCED = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 # Matches a `gossip` command line and captures its arguments, up to a comment, a pipe, another command or two spaces.

@@ -61,11 +61,11 @@ def test_files_named_in_the_readme_exist() -> None:
 
 
 def experiment_page() -> str:
-    return (CHECKOUT / "docs" / "experiment.md").read_text(encoding="utf-8")
+    return (CHECKOUT / "docs" / "reference" / "experiment.md").read_text(encoding="utf-8")
 
 
 def test_documented_experiment_matches_shipped_preset(tmp_path: Path) -> None:
-    """The first example in docs/experiment.md equals mnist-mlp.toml."""
+    """The first example in docs/reference/experiment.md equals mnist-mlp.toml."""
     (tmp_path / "shown.toml").write_text(re.findall(r"^```toml\n(.*?)^```", experiment_page(), re.M | re.S)[0])
     assert spec.load(tmp_path / "shown.toml").hash == spec.load("mnist-mlp").hash
 

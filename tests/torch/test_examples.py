@@ -29,9 +29,9 @@ def last_line(forks: ForkServer, folder: Path, example: str | Path, *arguments: 
     return lines[-2]
 
 
-def test_the_tutorials_loop_learns(forks: ForkServer, tmp_path: Path) -> None:
-    page = (EXAMPLES.parent / "docs" / "tutorials" / "pytorch.md").read_text(encoding="utf-8")
-    script = page.split("```python\n")[1].partition("```")[0]
+def test_the_manuals_loop_learns(forks: ForkServer, tmp_path: Path) -> None:
+    page = (EXAMPLES.parent / "docs" / "torch.md").read_text(encoding="utf-8")
+    script = page.partition("`loop.py`:")[2].split("```python\n")[1].partition("```")[0]
     (tmp_path / "loop.py").write_text(re.sub(r"steps=[0-9_]+", "steps=600", script))
     accuracy = last_line(forks, tmp_path, tmp_path / "loop.py")
     assert float(accuracy.removeprefix("accuracy ").rstrip("%")) > 90

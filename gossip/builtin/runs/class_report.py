@@ -35,7 +35,7 @@ def counts_of(labels: NDArray[np.uint16], predictions: NDArray[np.uint16], class
 
 
 def class_report(counts: Counts) -> dict[str, Any]:
-    """Return a result's keys `balanced_accuracy` and `class_report` (docs/data.md), or {} without samples.
+    """Return a result's keys `balanced_accuracy` and `class_report` (docs/reference/files.md), or {} without samples.
 
     Classes with 0 samples are named as untested. The report's `notes` are warnings for the user, if any.
     """

@@ -83,7 +83,7 @@ def _caveat(look: Look) -> str:
     """Return what keeps the program from gaining as usual, or the look from telling; "" if nothing does."""
     most = worth_for_length(look.total_steps)
     if not look.can_skip_steps:
-        return "This loop makes all of its steps on every machine. Let it count epochs or steps; see docs/run.md."
+        return "This loop makes all of its steps on every machine. Let it count epochs or steps; see docs/torch.md."
     if not look.scales_rate:
         return 'With scaling="none", the members divide the steps, and end with a worse model than one machine.'
     if most <= 1:

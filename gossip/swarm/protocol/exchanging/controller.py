@@ -1,6 +1,6 @@
 """Decides how often a node exchanges, how much of the model it offers, and in which form.
 
-`decide` is a pure function of the measurements that pacing.py collects. docs/algorithm.md explains it on one page.
+`decide` is a pure function of the measurements that pacing.py collects. ALGORITHM.md explains it on one page.
 
 More averaging saves steps, so a node offers what the update rule needs, and more as long as that costs little: see
 `_share_to_aim_at`. For the same traffic, frequent small exchanges work better than rare large ones. Exchanges are
