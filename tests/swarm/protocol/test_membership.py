@@ -320,6 +320,17 @@ def test_indirect_ack_counts_only_from_peer_that_was_asked(membership: Membershi
     assert membership.probes == 0
 
 
+@pytest.mark.parametrize(("is_link_full", "links", "others"), [(False, 3, {B, C}), (True, 2, {B, C}), (True, 3, set())])
+def test_full_link_forwards_no_statuses_to_a_peer_that_hears_every_member(
+    membership: Membership, is_link_full: bool, links: int, others: set[bytes]
+) -> None:
+    membership.is_link_full = is_link_full
+    ping = msg.Ping(1, (make_update(A, sequence=2, links=links),))
+    answers = [sent_messages(membership.on_ping(A, ping, 1.0), msg.Ack)[0][1] for _ in range(20)]
+    assert {update.key for update in answers[0].updates} == {ME, B, C}  # changes of membership always go
+    assert {update.key for update in answers[-1].updates} == {ME} | others
+
+
 def test_ping_request_is_served_only_for_linked_target(membership: Membership) -> None:
     """The answer is forwarded with the requester's probe ID."""
     ((target, ping),) = sent_messages(membership.on_ping_request(A, msg.PingRequest(77, B), 1.0, [A, B]), msg.Ping)

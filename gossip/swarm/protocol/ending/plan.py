@@ -15,7 +15,7 @@ FINE_BITS, COARSE_BITS = 8, 4  # per value
 FINE_TIME_SHARE = 0.01  # the fine bits are used unless they lengthen the run by more than this share
 # Slices are so small that all which a member may have to send at once take this long, and delay its probes no more.
 QUEUE_S = 2.0
-SLICE_VALUES_MIN = 8_192  # a smaller slice would mostly consist of headers
+SLICE_VALUES_MIN = 2_048  # 1 kB at the coarse bits. In a smaller slice, headers would be more than a fifth.
 
 
 @dataclass(frozen=True, slots=True)

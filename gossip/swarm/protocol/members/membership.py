@@ -82,6 +82,7 @@ class Membership:
         self.banned: dict[bytes, None] = {}  # keys that the owner has banned, possibly including our own key
         self.rolled_back = 0  # sequence number of the owner's latest command to go back to an earlier state
         self.cut_off_from = 0  # number of members that became unreachable when our last link closed (isolation.py)
+        self.is_link_full = False  # the link limits the exchanges, so that probes take bytes from them
         self.late_refutations = LateRefutations(self.members, rng)
         self._rng = rng
         self._has_left = False
@@ -489,15 +490,17 @@ class Membership:
         """Return the records to attach to a message: our own record, pending changes, and some random members.
 
         The least often sent changes come first. The remaining members are random because, with a fixed rotation, each
-        peer would always hear about the same members.
+        peer would always hear about the same members. A full link carries none to a peer that is linked to every
+        member, and so hears from each itself: with 8 members on 38 kbit/s, they would take half of the link.
         """
         members = self.members
         selected = members.pending.least_sent(UPDATES_MAX - 1, exclude=peer)
-        if len(selected) < STATUSES_PER_MESSAGE:
+        recipient = members.get(peer)
+        hears_all = recipient is not None and recipient.status.links >= members.alive_count
+        if len(selected) < STATUSES_PER_MESSAGE and not (hears_all and self.is_link_full):
             selected += members.draw(
                 self._rng, STATUSES_PER_MESSAGE - len(selected), exclude=(peer, *(m.key for m in selected))
             )
-        recipient = members.get(peer)
         if recipient is not None and recipient.state != State.ALIVE:
             selected = [recipient, *selected[: UPDATES_MAX - 2]]
         for member in selected:
