@@ -11,7 +11,7 @@
 A cell of gossip is stale if another version measured it. A rival's cell is stale only if the rival's revision in
 harness/tables/revisions.py has changed.
 
---only chooses cells by their arguments, as in `bandwidth --only task=text --only bits=0.025`. Cells without such an
+--only chooses cells by their arguments, as in `time-to-loss --only members=4 --only bits=1`. Cells without such an
 argument are left out, and several values of one argument are alternatives.
 
 An interrupted benchmark continues where it stopped. Live runs need an idle machine, and their cells take turns.
@@ -35,10 +35,10 @@ from harness.listing import listing
 from harness.plots import save_figure
 from harness.quick import command as quick
 from harness.tables import (
-    bandwidth_plot,
     caps_plot,
     curve_plot,
     documents,
+    headline_plot,
     race_plot,
     range_plot,
     recipes_plot,
@@ -46,7 +46,6 @@ from harness.tables import (
 )
 from harness.tables.benchmark import TEXTS_PYTHON, Benchmark, Case, matches
 from harness.tables.catalog import (
-    BANDWIDTH,
     BENCHMARKS,
     BYTES,
     HEALTHY,
@@ -59,6 +58,8 @@ from harness.tables.catalog import (
 )
 
 PLOTS = (
+    (RECIPES, "headline.png", headline_plot.figure),
+    (TIME_TO_LOSS, "headline.png", headline_plot.figure),
     (RACE, "race.png", race_plot.figure),
     (RACE, "upload-caps.png", caps_plot.figure),
     (BYTES, "frontier.png", documents.plot),
@@ -74,7 +75,6 @@ PLOTS = (
             "time to the recipe's loss, as a share of one machine's",
         ),
     ),
-    (BANDWIDTH, "bandwidth.png", bandwidth_plot.figure),
     (
         RESNET,
         "resnet.png",
@@ -136,8 +136,8 @@ def measure(
 
 def refuse_mixed_texts(benchmark: Benchmark, cases: Sequence[Case]) -> None:
     """Raise GossipError if measuring these cases would put losses on different texts into one table."""
-    is_measured = {case in cases for case in benchmark.cases() if benchmark.reads_texts(case)}
-    if is_measured == {True, False} and platform.python_version() != TEXTS_PYTHON:
+    is_measured = {case in cases for case in benchmark.cases()}
+    if benchmark.has_texts and is_measured == {True, False} and platform.python_version() != TEXTS_PYTHON:
         raise GossipError(
             f"{benchmark.name}: the texts are files of Python {platform.python_version()}, and the other rows have "
             f"those of {TEXTS_PYTHON}; use that Python, or measure the whole table with --again"

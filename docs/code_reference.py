@@ -41,8 +41,8 @@ MEMBERS = {
     "gossip.keras.GossipCallback": "",
     "gossip.keras.Swarm": "ticket, folder, progress, total_steps, is_over, members, status, mean, score, digest, "
     "wait_for_end",
-    "gossip.torch.Swarm": "range, batches, step, ticket, folder, progress, total_steps, is_over, members, sampler, log, "
-    "status, mean, score, agree_on, digest, wait_for_end, "
+    "gossip.torch.Swarm": "range, batches, step, ticket, folder, progress, total_steps, is_over, members, sampler, "
+    "log, status, mean, score, agree_on, digest, wait_for_end, "
     "rate_scale, scales_rate, step_share, is_non_iid",
 }
 

@@ -3,7 +3,7 @@
 It also checks that no extra conflicts with the runtime requirements.
 
 Dependencies are resolved with uv, because pip evaluates environment markers only for the current machine. uv is allowed
-to choose source distributions, as a user's installer would. Only releases up to the date given in docs/reference/windows.md are
+to choose source distributions, as a user's installer would. Only releases up to the date given on that page are
 considered, so a new upload cannot change the result.
 """
 

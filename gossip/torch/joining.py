@@ -86,8 +86,8 @@ def join(
             renormalisation) until the `with` block ends. The more the data differ, the stronger the correction.
         shared_buffers: Names of buffers to average like parameters, the same on all members. BatchNorm's running
             statistics are always averaged. Other buffers are copied from one member, at `join` and at the end.
-        rule: The averaging algorithm and its compression codec (docs/reference/rule.md). Their names must be the same on all
-            members.
+        rule: The averaging algorithm and its compression codec (docs/reference/rule.md). Their names must be the same
+            on all members.
         private_steps: With Opacus, the most steps that this member makes in the run, across restarts.
         same: Further settings on which members must agree, such as `{"classes": dataset.classes}`. A member with other
             values is refused. Peers can read them.

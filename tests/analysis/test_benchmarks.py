@@ -23,7 +23,7 @@ import run
 import gossip
 from gossip.errors import DataError, GossipError
 from harness.race.environments import REQUIREMENTS
-from harness.tables import bandwidth_plot, catalog, derived, documents, revisions, rows
+from harness.tables import catalog, documents, revisions, rows
 from harness.tables.benchmark import TUNING_SEED, Benchmark, Column, matches
 
 FOR_EACH_TABLE = pytest.mark.parametrize("table", catalog.BENCHMARKS.values(), ids=catalog.BENCHMARKS)
@@ -269,58 +269,29 @@ def test_damaged_rows_raise_data_error(toy: Benchmark, tmp_path: Path) -> None:
         rows.read("toy")
 
 
-def test_a_speed_up_is_interpolated_and_never_extrapolated() -> None:
-    def row(nodes: int, seconds: float, accuracy: float) -> rows.Row:
-        case = {"nodes": nodes, "samples": seconds}
-        figures = {"seconds": seconds, "accuracy": accuracy}
-        return rows.Row(case=case, tuned={}, seed=41, figures=figures, kind="simulated", version="", machine="")
-
-    single_node_rows = [row(1, 40, 60), row(1, 10, 40)]
-    assert derived.speedup(row(8, 5, 50), single_node_rows) == pytest.approx(4)
-    with pytest.raises(ValueError, match="outside"):
-        derived.speedup(row(8, 5, 61), single_node_rows)
-
-
 @pytest.mark.parametrize(
     ("only", "count"),
     [
-        ("task=text bits=0.025", 10),
-        ("task=text bits=2.5e-2 bits=unlimited split=iid", 10),
-        ("method=alone steps=1200", 2),
+        ("recipe=small-gpt members=4", 2),
+        ("recipe=small-gpt members=4e0 members=8 method=gossip", 2),
         ("bits=7", 0),
         ("bits", 0),
     ],
 )
 def test_cells_are_chosen_by_their_arguments(only: str, count: int) -> None:
-    assert sum(matches(case, only.split()) for case in catalog.BANDWIDTH.cases()) == count
+    assert sum(matches(case, only.split()) for case in catalog.RECIPES.cases()) == count
 
 
-@pytest.mark.slow
-def test_partly_measured_table_is_plotted_at_the_bits_actually_sent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pytest.importorskip("matplotlib")
+def test_table_without_rows_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rows, "FOLDER", tmp_path)
-    table = catalog.BANDWIDTH
-    origin = {"tuned": {}, "kind": "simulated", "version": "", "machine": ""}
-    assert documents.table(table).endswith("not measured yet.")
-    case = table.case("text, 0.025: gossip", "IID, MB")
-    costs = {"bits": 0.04, "MB": 1, "seconds": 30}
-    rows.write(
-        table.name, [rows.Row(case=case, seed=n, figures=costs | {"loss": n / 20}, **origin) for n in table.seeds]
-    )
-    assert "| text, 0.025: gossip | 2.100 (2.050 to 2.150) | 0.04 | 1.00 | 30 |  |  |  |  |" in documents.table(table)
-    first, *others = bandwidth_plot.figure().axes
-    assert first.lines[0].get_xydata().tolist() == [[0.04, 2.1]]
-    assert not any(panel.has_data() for panel in others)
+    assert documents.table(catalog.RECIPES).endswith("not measured yet.")
 
 
 @pytest.mark.parametrize(
     ("python", "arguments", "is_refused"),
     [
-        ("3.11.2", "--only method=gossip", True),
-        ("3.11.7", "--only method=gossip", False),
-        ("3.11.2", "--only task=convnet --only method=gossip", False),
+        ("3.11.2", "--only off=turns", True),
+        ("3.11.7", "--only off=turns", False),
         ("3.11.2", "", False),
     ],
 )
@@ -334,6 +305,6 @@ def test_rows_with_another_pythons_texts_are_not_mixed_with_stored_ones(
 
     monkeypatch.setattr(run, "measure", measure)
     monkeypatch.setattr("platform.python_version", lambda: python)
-    monkeypatch.setattr(sys, "argv", ["run.py", "bandwidth", "--again", *arguments.split()])
+    monkeypatch.setattr(sys, "argv", ["run.py", "slow-link-ablation", "--again", *arguments.split()])
     with pytest.raises(GossipError if is_refused else InterruptedError):
         run.main()

@@ -1,4 +1,4 @@
-"""Lists the simulations of `run.py quick`. All but the small ResNet and the GAN are cells of RESULTS.md's tables.
+"""Lists the simulations of `run.py quick`. Most are cells of RESULTS.md's tables.
 
 Each function imports its task when it is called, so that the tasks of the built-in trainer run without PyTorch.
 """
@@ -35,10 +35,9 @@ def small_resnet(seed: int, rule: Rule, split: str) -> Figures:
 
 
 def transformer(seed: int, rule: Rule, split: str, bits: float) -> Figures:
-    from harness.tasks.bandwidth import setting, text
+    from harness.tasks.bandwidth import text
 
-    figures = text.simulate_swarm(setting.Setting("text", split, "gossip", 1200, 3e-3, seed, bits), rule)
-    return {name: figures[name] for name in ("loss", "MB", "seconds")}
+    return text.simulate_swarm(text.Setting(split, 1200, 3e-3, seed, bits), rule)
 
 
 def gan(seed: int, rule: Rule) -> Figures:

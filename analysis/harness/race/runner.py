@@ -73,7 +73,7 @@ def write_experiment(lab: Lab, scenario: Scenario, seed: int, rate: float) -> go
     keys = {name: value for name, value in MNIST_SPEC.items() if name != "model.preset"}
     keys |= {"seed": seed, "model.layers": LAYERS, "data.shards": HOSTS, "data.partition": scenario.split}
     keys |= {"train.batch": BATCH, "train.momentum": MOMENTUM, "train.learning_rate": rate, "train.warmup": 0.0}
-    # Deflated SGD damps the steepest directions of each gradient (docs/reference/models.md). Only the built-in trainer has it.
+    # Deflated SGD damps the steepest directions of each gradient. Only the built-in trainer has it.
     return gossip.experiment(lab.spec(keys | {"train.optimizer": "deflated"}))
 
 

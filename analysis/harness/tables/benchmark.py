@@ -94,7 +94,7 @@ class Benchmark:
     # Returns settings that are known to be better than those that tuning finds, which sees only one seed.
     known_best: Callable[[Case], dict[str, float]] | None = None
     seeds: Sequence[int] = (41, 42, 43)
-    has_texts: bool = False  # whether it trains on files of the running Python, unless a case has another task
+    has_texts: bool = False  # whether it trains on files of the running Python
 
     def case(self, line: str, column: str) -> Case | None:
         """Return the arguments of a cell, or None if those of its line and its column conflict."""
@@ -110,10 +110,6 @@ class Benchmark:
 
     def case_kind(self, case: Case) -> Kind:
         return "live" if case.get("method") == self.live_method else self.kind
-
-    def reads_texts(self, case: Case) -> bool:
-        """Return whether a case's result depends on the version of Python, since it trains on Python's own files."""
-        return self.has_texts and case.get("task", "text") == "text"
 
     def reported_rows(self, case: Case | None, stored_rows: Sequence[Row]) -> list[Row]:
         """Return the rows that a cell reports, without the rows that only tuned its learning rate."""

@@ -2,27 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 
 from gossip.sim.bad_members import ATTACKS
 from harness.tables.benchmark import Benchmark, Case, Column
-from harness.tables.derived import accuracy_change, cost_to_target, quality, share_of_pooled_gain, speedup, time_to_loss
+from harness.tables.derived import accuracy_change, cost_to_target, quality, share_of_pooled_gain, time_to_loss
 from harness.tables.rows import Row
 from harness.tasks.untidy_tables import TASKS as UNTIDY_TASKS
 
 IID = {"split": "iid"}
 NON_IID = {"split": "dirichlet(0.3)"}
 EIGHT_NODES = {"nodes": 8, "steps": 400, "rate": 0.1}
-BUDGETED_METHODS = {
-    "gossip": "gossip",
-    "gossip-streamed": "gossip, streamed",
-    "local": "local SGD",
-    "diloco": "DiLoCo",
-    "sparse": "SparseLoCo",
-}
-TEXT_RATES = {"alone": 3e-3, "all-reduce": 6e-3} | dict.fromkeys(BUDGETED_METHODS, 3e-3)
-CONVNET_RATES = {"alone": 0.02, "all-reduce": 0.04, "gossip": 0.02, "local": 0.04, "diloco": 0.04, "sparse": 0.08}
 
 
 def race_score(row: Row) -> float:
@@ -60,28 +50,6 @@ def best_known_settings(case: Case) -> dict[str, float]:
     """Return local SGD's best rate and period with non-IID data, which a search on one seed misses."""
     is_known = case["method"] == "local-sgd" and case["scenario"] in ("uneven", "internet")
     return {"rate": 0.1, "period": 32.0} if is_known else {}
-
-
-def gossip_on_the_usual_budget(case: Case) -> Case | None:
-    """Return the case whose learning rate gossip uses on text with any cap and store, or None to tune `case`."""
-    usual = case | {"method": "gossip", "bits": 0.025}
-    is_tuned = case == usual or (case["method"], case.get("bits")) == ("gossip", "unlimited")
-    return usual if case["task"] == "text" and case["method"].startswith("gossip") and not is_tuned else None
-
-
-def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[str, Case]:
-    """Return one task's lines of the bandwidth table. `rates` holds each method's learning rate before tuning."""
-
-    def case(method: str) -> Case:
-        return {"task": task, "method": method, "steps": steps, "rate": rates[method]}
-
-    references = {f"{task}: one machine": case("alone"), f"{task}: all-reduce": case("all-reduce") | IID}
-    return references | {
-        f"{task}, {bits}: {label}": case(method) | {"bits": bits}
-        for bits in (0.005, 0.025, 0.125, "unlimited")
-        for method, label in BUDGETED_METHODS.items()
-        if method in rates
-    }
 
 
 RACE_SCENARIOS = {
@@ -179,89 +147,6 @@ CONDITIONS = Benchmark(
     },
     columns={"accuracy, %": Column({}), "MB": Column({}, "MB", ",.1f", False)},
 )
-BANDWIDTH = Benchmark(
-    name="bandwidth",
-    summary="Quality at a budget of bits per parameter and step, beside local SGD, DiLoCo and SparseLoCo.",
-    has_texts=True,
-    module="harness.tasks.bandwidth.comparison",
-    tunes=["rate"],
-    tuned_like=gossip_on_the_usual_budget,
-    heading="task, budget: method",
-    lines=bandwidth_lines("text", 1200, TEXT_RATES) | bandwidth_lines("convnet", 1600, CONVNET_RATES),
-    columns={
-        title: column
-        for name, split in (("IID", IID), ("non-IID", {"split": "non-iid"}))
-        for title, column in {
-            f"{name}, loss or %": Column(split, quality, "#.4g"),
-            f"{name}, bits": Column(split, "bits", ".3g", False),
-            f"{name}, MB": Column(split, "MB", ",.2f", False),
-            f"{name}, seconds": Column(split, "seconds", ".0f", False),
-        }.items()
-    },
-)
-BANDWIDTH_LONG = Benchmark(
-    name="bandwidth-long",
-    summary="A longer run on a slow link, beside one machine.",
-    has_texts=True,
-    module="harness.tasks.bandwidth.comparison",
-    tunes=["rate"],
-    heading="mixed texts",
-    lines={
-        label: IID | {"task": "text", "rate": 3e-3} | case
-        for label, case in {
-            "gossip": {"method": "gossip", "steps": 3600, "bits": 0.025},
-            "one machine, 1.8 times the steps": {"method": "alone", "steps": 6480},
-        }.items()
-    },
-    columns={
-        "loss": Column({}, "loss", ".3f"),
-        "bits": Column({}, "bits", ".3g", False),
-        "MB": Column({}, "MB", ".2f", False),
-        "seconds": Column({}, "seconds", ".0f", False),
-    },
-)
-BANDWIDTH_LIVE = Benchmark(
-    name="bandwidth-live",
-    summary="The transformer of `bandwidth` on a slow link, in real processes.",
-    has_texts=True,
-    module="harness.tasks.bandwidth.live",
-    kind="live",
-    seeds=(41,),
-    heading="live, 0.025 bits",
-    lines={
-        label: {"method": "gossip", "bits": 0.025, "split": split, "steps": steps, "rate": rate}
-        for label, split, steps, rate in (
-            ("one text each, 1,200 steps", "non-iid", 1200, 3e-3),
-            ("mixed texts, 3,600 steps", "iid", 3600, 1.5e-3),
-        )
-    },
-    columns=BANDWIDTH_LONG.columns,
-)
-SPEEDUP = Benchmark(
-    name="speed-up",
-    summary="How much sooner four and eight nodes of the built-in trainer reach an accuracy.",
-    module="harness.tasks.time_to_accuracy",
-    tunes=["rate"],
-    heading="run, and its samples",
-    lines={
-        f"{label}, {n},000": {"method": method, "nodes": nodes, "preset": preset, "samples": 1000 * n, "rate": rate}
-        for label, method, nodes, preset, n, rate in (
-            *(("one node", "gossip", 1, "lan", n, 0.02) for n in (30, 60, 120, 240, 480)),
-            ("gossip, 4 on `lan`", "gossip", 4, "lan", 240, 0.02),
-            ("gossip, 8 on `lan`", "gossip", 8, "lan", 240, 0.02),
-            ("gossip, 8 on `home`", "gossip", 8, "home", 240, 0.02),
-            ("4-bit local SGD, H = 10, 8 on `home`", "local-sgd4-H10", 8, "home", 240, 0.04),
-            ("4-bit local SGD, H = 32, 8 on `home`", "local-sgd4-H32", 8, "home", 240, 0.04),
-            ("all-reduce, 8 with free communication", "allreduce-free", 8, "lan", 240, 0.08),
-        )
-    },
-    columns={
-        "accuracy, %": Column({}),
-        "seconds": Column({}, "seconds", ".0f", False),
-        "MB": Column({}, "MB", ".1f", False),
-        "times sooner, computed": Column({}, speedup),
-    },
-)
 RECIPES_WITH_32 = "tuned-small-gpt", "convnet", "large-batch"
 RECIPES = Benchmark(
     name="recipes",
@@ -288,8 +173,9 @@ ROUND_METHODS = {
     "SparseLoCo": {"method": "sparse", "rate_factor": 4, "period": 16},
 }
 MODES = {"blocking": {"overlaps": False, "wait": 0.25}, "overlapped": {"overlaps": True}}
-# A slow recipe's tuning starts from the stand-in's best settings and time.
-BEST_RIVAL = {"first_length": 0.3, "method": "sparse", "overlaps": True, "rate_factor": 8, "period": 2}
+# Other sizes of swarm and other recipes have only the best rival. Its tuning starts from the best settings for four.
+BEST_RIVAL = {"method": "sparse", "overlaps": True, "rate_factor": 8, "period": 2, "bits": 0.125}
+BEST_BLOCKING_RIVAL = {"method": "sparse", "overlaps": False, "rate_factor": 4, "wait": 0.5, "period": 8}
 TIME_TO_LOSS = Benchmark(
     name="time-to-loss",
     summary="How soon gossip and tuned rivals reach the loss of a recipe on one machine.",
@@ -304,22 +190,29 @@ TIME_TO_LOSS = Benchmark(
         label: {"recipe": "small-gpt", "members": 4} | case
         for label, case in {
             "gossip": {"method": "gossip", "overlaps": True},
-            **{f"{name}, {mode}": case | MODES[mode] for name, case in ROUND_METHODS.items() for mode in MODES},
-            "DiLoCo, overlapped": ROUND_METHODS["DiLoCo"] | MODES["overlapped"] | {"bits": 0.125},  # only this column
+            "local SGD, blocking": ROUND_METHODS["local SGD"] | MODES["blocking"] | {"bits": 0.125},
+            "local SGD, overlapped": ROUND_METHODS["local SGD"] | MODES["overlapped"],
+            **{f"DiLoCo, {mode}": ROUND_METHODS["DiLoCo"] | MODES[mode] | {"bits": 0.125} for mode in MODES},
+            **{f"SparseLoCo, {mode}": ROUND_METHODS["SparseLoCo"] | MODES[mode] for mode in MODES},
             "DDP": {"method": "all-reduce", "bits": 0, "rate_factor": 2},
             "DDP with AdaScale": {"method": "adascale", "bits": 0, "rate_factor": 1},
-            "8 members: gossip": {"method": "gossip", "members": 8, "bits": 0.125},
-            "8 members: SparseLoCo, overlapped": ROUND_METHODS["SparseLoCo"]
-            | MODES["overlapped"]
-            | {"members": 8, "bits": 0.125},
+            "2 members: gossip": {"method": "gossip", "members": 2, "bits": 0.125},
+            "2 members: SparseLoCo, overlapped": BEST_RIVAL | {"members": 2, "first_length": 0.45},
+            "2 members: DDP": {"method": "all-reduce", "members": 2, "bits": 0, "rate_factor": 4},
+            "8 members: gossip": {"method": "gossip", "members": 8},
+            "8 members: SparseLoCo, blocking": BEST_BLOCKING_RIVAL | {"members": 8, "bits": 0.125, "first_length": 0.8},
+            "8 members: SparseLoCo, overlapped": ROUND_METHODS["SparseLoCo"] | MODES["overlapped"] | {"members": 8},
+            "8 members: DDP with AdaScale": {"method": "adascale", "members": 8, "bits": 0, "rate_factor": 2},
             "nanoGPT: gossip": {"recipe": "gpt", "method": "gossip", "bits": 0.125},
-            "nanoGPT: SparseLoCo, overlapped": {"recipe": "gpt", "bits": 0.125} | BEST_RIVAL,
+            "nanoGPT: SparseLoCo, overlapped": BEST_RIVAL | {"recipe": "gpt", "first_length": 0.3},
+            "LoRA: gossip": {"recipe": "lora", "method": "gossip", "bits": 0.125},
+            "LoRA: SparseLoCo, overlapped": BEST_RIVAL | {"recipe": "lora", "first_length": 0.3},
             "32 members: gossip": {"method": "gossip", "members": 32, "bits": 0},
             "32 members: DDP": {"method": "all-reduce", "members": 32, "bits": 0, "rate_factor": 1},
         }.items()
     },
     columns={
-        "0.025 bits": Column({"bits": 0.025, "overlaps": True}, time_to_loss, ".2f"),
+        "0.025 bits": Column({"bits": 0.025}, time_to_loss, ".2f"),
         "0.125 bits": Column({"bits": 0.125}, time_to_loss, ".2f"),
         "1 bit": Column({"bits": 1, "method": "gossip"}, time_to_loss, ".2f"),
         "free link": Column({"bits": 0, "overlaps": None}, time_to_loss, ".2f"),  # None excludes rounds

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Sequence
 
-import numpy as np
-
-from harness.tables.benchmark import TUNING_SEED
 from harness.tables.rows import Row
 
 
@@ -18,30 +14,6 @@ def accuracy_change(row: Row, all_rows: Sequence[Row]) -> float:
         other for other in all_rows if (other.case, other.seed) == (row.case | {"off": "nothing"}, row.seed)
     )
     return row.figures["accuracy"] - baseline.figures["accuracy"]
-
-
-def speedup(row: Row, all_rows: Sequence[Row]) -> float:
-    """Return how many times faster than a single node the row's run reached its accuracy.
-
-    Raises:
-        ValueError: If the single node's time would have to be extrapolated.
-    """
-    single_node_runs: dict[int, list[Row]] = {}
-    for other in all_rows:
-        if other.case["nodes"] == 1 and other.seed != TUNING_SEED:
-            single_node_runs.setdefault(other.case["samples"], []).append(other)
-    accuracies, seconds = (
-        [
-            statistics.median(other.figures[name] for other in single_node_runs[samples])
-            for samples in sorted(single_node_runs)
-        ]
-        for name in ("accuracy", "seconds")
-    )
-    if row.case["nodes"] == 1:
-        return 1.0
-    if not accuracies[0] <= row.figures["accuracy"] <= accuracies[-1]:
-        raise ValueError(f"{row.case}: the accuracy is outside those of one node; add a shorter or longer run of it")
-    return math.exp(np.interp(row.figures["accuracy"], accuracies, np.log(seconds))) / row.figures["seconds"]
 
 
 def quality(row: Row, all_rows: Sequence[Row]) -> float:

@@ -18,7 +18,6 @@ from harness.tables.benchmark import Benchmark, is_current
 from harness.tables.catalog import (
     BENCHMARKS,
     BYTES,
-    PROGRAMS,
     RACE,
     RACE_METHODS,
     RACE_SCENARIOS,
@@ -32,6 +31,8 @@ if TYPE_CHECKING:
 DOCUMENTS = (rows.CHECKOUT / "README.md", rows.CHECKOUT / "analysis" / "RESULTS.md")
 NOT_REACHED = "not reached"  # stands for the infinite cost of a run that missed its target
 OUTDATED = "†"  # marks a cell of an older version than others in its table
+RACING_GOSSIP = "gossip, PyTorch"
+RACE_RIVALS = [method for method in RACE_METHODS if not method.startswith("gossip")]
 OPEN_LINES_MAX = 12  # a longer table is folded, and its section has a picture
 # Matches a generated section of a document, and captures its opening marker, its name and its closing marker.
 BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -107,7 +108,7 @@ def table(benchmark: Benchmark) -> str:
 
 
 def headlines() -> str:
-    """Return the Markdown list of headline results for README.md."""
+    """Return the Markdown list of headline results for README.md. Each is a median of three seeds."""
 
     def share(line: str) -> str:
         return f"{statistics.median(cell_values(TIME_TO_LOSS, line, '0.125 bits')):.0%}"
@@ -115,45 +116,49 @@ def headlines() -> str:
     def gpt(members: int, column: str) -> float:
         return statistics.median(cell_values(RECIPES, f"`gpt`, {members}", column))
 
-    def tuned(column: str) -> str:
-        return cell(PROGRAMS, "`trl sft` with LoRA, loss", column)
-
     sentences = [
-        "**Your recipe's model, sooner.** On a fast link, four simulated machines train nanoGPT's recipe to a loss of "
+        "**On a fast link,** four simulated machines train nanoGPT's recipe to a loss of "
         f"{gpt(4, 'gossip'):.2f}, in {gpt(4, 'its share of the time'):.0%} of the time that one needs for "
         f"{gpt(1, 'the recipe'):.2f}.",
-        f"**On slow links.** With 0.125 bits for each parameter and step, four reach a smaller transformer's loss in "
+        f"**On slow links.** With 0.125 bits for each parameter and step, four simulated machines reach a smaller "
+        "transformer's loss in "
         f"{share('gossip')} of the time. Tuned DiLoCo needs {share('DiLoCo, blocking')} and SparseLoCo "
         f"{share('SparseLoCo, blocking')}; if they overlap their sending, {share('DiLoCo, overlapped')} and "
         f"{share('SparseLoCo, overlapped')}.",
-        f"**Unedited.** Two live members share the steps of `trl sft` with LoRA, and end at a loss of "
-        f"{tuned('two members')}; one process ends at {tuned('one process')}.",
+        f"**Against other tools.** In four live races, gossip takes {_span(_race_ratios('seconds'), '.0%')} of the "
+        "time of the fastest of PyTorch, Flower and hivemind.",
     ]
     return "\n".join(f"- {sentence}" for sentence in sentences)
 
 
+def _race_median(scenario: str, method: str, column: str) -> float:
+    return statistics.median(cell_values(RACE, f"{scenario}: {method}", column))
+
+
+def _race_ratios(column: str) -> list[float]:
+    """Return gossip's figure over that of the fastest rival, in each scenario."""
+    ratios = []
+    for scenario in RACE_SCENARIOS:
+        _, fastest = min((_race_median(scenario, rival, "seconds"), rival) for rival in RACE_RIVALS)
+        ratios.append(_race_median(scenario, RACING_GOSSIP, column) / _race_median(scenario, fastest, column))
+    return ratios
+
+
+def _span(values: Sequence[float], spec: str) -> str:
+    return " to ".join(dict.fromkeys(format(value, spec) for value in (min(values), max(values))))
+
+
 def race_summary() -> str:
     """Return the sentences on the result of the race."""
-    own = "gossip, PyTorch"
-    rivals = [method for method in RACE_METHODS if not method.startswith("gossip")]
 
-    def median(scenario: str, method: str, column: str) -> float:
-        return statistics.median(cell_values(RACE, f"{scenario}: {method}", column))
-
-    def span(values: Sequence[float], spec: str) -> str:
-        return " to ".join(dict.fromkeys(format(value, spec) for value in (min(values), max(values))))
-
-    def ratios(column: str) -> list[float]:
-        fastest = {name: min(rivals, key=lambda rival: median(name, rival, "seconds")) for name in RACE_SCENARIOS}
-        return [median(name, own, column) / median(name, rival, column) for name, rival in fastest.items()]
-
-    def stalls(methods: Sequence[str]) -> list[float]:
-        return [median(name, method, "longest stall, s") for name in RACE_SCENARIOS for method in methods]
+    def stalls(methods: Sequence[str]) -> str:
+        cells = [_race_median(name, method, "longest stall, s") for name in RACE_SCENARIOS for method in methods]
+        return _span(cells, ".1f")
 
     return (
-        f"With the same PyTorch optimizer, gossip takes {span(ratios('seconds'), '.2f')} times as long as the fastest "
-        f"rival, and sends {span(ratios('MB'), '.1f')} times its bytes. Its longest pause is "
-        f"{span(stalls([own]), '.1f')} s, and the rivals' {span(stalls(rivals), '.1f')} s."
+        f"With the same PyTorch optimizer, gossip takes {_span(_race_ratios('seconds'), '.2f')} times as long as the "
+        f"fastest rival, and sends {_span(_race_ratios('MB'), '.1f')} times its bytes. Its longest pause is "
+        f"{stalls([RACING_GOSSIP])} s, and the rivals' {stalls(RACE_RIVALS)} s."
     )
 
 

@@ -19,14 +19,13 @@ REVISIONS = {
     "hivemind": 1,
     "local-sgd": 3,
     "power-sgd": 1,
-    # bytes, conditions and speed-up
+    # bytes and conditions
     "allreduce": 1,
-    "allreduce-free": 1,
     "choco-sign": 1,
     "diloco4": 1,
     "local-sgd4": 1,
     "none": 1,
-    # The tables of recipes, bandwidth, non-IID data, large models and the language model
+    # The tables of recipes, their time, non-IID data, large models and the language model
     "adascale": 1,
     "all-reduce": 1,
     "alone": 1,

@@ -1,1 +1,1 @@
-"""Measures model quality at a budget of bits per parameter and step. bench/bandwidth.py is the command line."""
+"""Trains a transformer on four texts, at a budget of bits per parameter and step."""

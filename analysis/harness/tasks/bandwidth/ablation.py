@@ -17,8 +17,7 @@ import numpy as np
 from gossip.rule import Rule, State
 from gossip.rule.layout import Floats
 from gossip.swarm.protocol.exchanging.exchange import Exchanges
-from harness.tasks.bandwidth import comparison
-from harness.tasks.bandwidth.setting import Setting
+from harness.tasks.bandwidth import text
 
 
 class WithoutTurnWeight(Rule):
@@ -78,6 +77,6 @@ def without_compact_offers() -> AbstractContextManager[Any]:
 
 def figures(seed: int, off: str, split: str) -> dict[str, float]:
     """Train the transformer of text.py at 0.025 bits per parameter and step, without the feature named `off`."""
-    setting = Setting(task="text", split=split, method="gossip", bits=0.025, seed=seed, steps=1200, rate=3e-3)
+    setting = text.Setting(split=split, bits=0.025, seed=seed, steps=1200, rate=3e-3)
     with without_compact_offers() if off == "compact-offers" else nullcontext():
-        return comparison.measure(setting, RULE_WITHOUT[off], {})
+        return text.simulate_swarm(setting, RULE_WITHOUT[off])

@@ -1,20 +1,17 @@
-"""Defines the bandwidth benchmark's text task: a character transformer of about 250,000 parameters, with AdamW.
+"""Simulates a swarm that trains a character transformer of about 250,000 parameters, with AdamW.
 
 There are four texts: Shakespeare, and the source, the manual and the C headers of the running Python installation.
 """
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import sysconfig
-import time
 from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
-from typing import Any
-from unittest import mock
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -22,13 +19,9 @@ from torch.nn import functional
 
 import gossip.torch
 from gossip.errors import DataError
-from gossip.loop.model import limits
 from gossip.rule import Rule
 from harness.grid import temporary_folder
-from harness.live.torch_members import train_live_members
-from harness.rivals.task import Vector
 from harness.simulation import mean_bytes_sent
-from harness.tasks.bandwidth.setting import DELAY_S, Setting
 
 VOCAB_SIZE = 96
 WIDTH = 96
@@ -44,6 +37,31 @@ TEXT_CHARS_MAX = 700_000
 PAGE_CHARS = 1000
 HELD_OUT_EVERY = 20  # one page in 20 is held out
 SEQUENCES_PER_PAGE = 3  # the loss is evaluated on the first sequences of each held-out page
+DELAY_S = 0.003  # one-way latency
+CONTROL_BYTES_PER_S = 3000  # bandwidth on top of the budget, for membership and progress messages
+
+
+class Setting(NamedTuple):
+    """The settings of one run.
+
+    Attributes:
+        steps: The planned number of steps of each member.
+        rate: The peak learning rate.
+        bits: The communication budget, in bits per parameter and step.
+        step_s: The duration of a step in seconds.
+    """
+
+    split: str
+    steps: int
+    rate: float
+    seed: int
+    bits: float = math.inf
+    members: int = 4
+    step_s: float = 0.02
+
+    def upload_bytes_per_s(self, parameters: int) -> float:
+        """Return the upload bandwidth that the budget allows for a model of this size."""
+        return self.bits * parameters / 8 / self.step_s + CONTROL_BYTES_PER_S
 
 
 @cache
@@ -101,56 +119,32 @@ class Transformer(nn.Module):
 
 
 class Learner:
-    """Trains one member's transformer, with `batches` batches in each step. Implements `rivals.rounds.Member`."""
+    """Trains one member's transformer."""
 
-    def __init__(self, setting: Setting, number: int, batches: int = 1) -> None:
+    def __init__(self, setting: Setting, number: int) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(setting.seed)
         self.model = Transformer()
         self.steps = 0
         self._setting = setting
-        self._batch = batches * BATCH
         self.optimizer = torch.optim.AdamW(self.model.parameters(), setting.rate, (0.9, 0.99), fused=True)
         member_texts = texts() if setting.split == "iid" else [texts()[number % len(texts())]]
         self._sequences = torch.cat([train for train, _ in member_texts])[:-1].unfold(0, CONTEXT + 1, 1)
         self._rng = torch.Generator().manual_seed(100 * setting.seed + number)
 
-    def step(self, progress: float = 0.0) -> float:
-        """Make one training step, and return its learning rate.
-
-        The rate warms up, and decays in the second half of the run. It follows the member's own step count instead of
-        `progress`, so that all methods have the same schedule.
-        """
+    def step(self, progress: float) -> None:
+        """Make one training step. The rate warms up, and decays in the second half of the member's own steps."""
         self.steps += 1
         share = min(1, self.steps / WARMUP_STEPS, max(RATE_SHARE_MIN, 2 - 2 * self.steps / self._setting.steps))
-        self.optimizer.param_groups[0]["lr"] = rate = share * self._setting.rate
+        self.optimizer.param_groups[0]["lr"] = share * self._setting.rate
         self.optimizer.zero_grad()
-        self.model(self._sequences[torch.randint(len(self._sequences), (self._batch,), generator=self._rng)]).backward()
+        self.model(self._sequences[torch.randint(len(self._sequences), (BATCH,), generator=self._rng)]).backward()
         self.optimizer.step()
-        return rate
-
-    def read(self) -> Vector:
-        return nn.utils.parameters_to_vector(self.model.parameters()).detach().numpy()
-
-    def write(self, x: Vector) -> None:
-        nn.utils.vector_to_parameters(torch.tensor(x), self.model.parameters())
-
-    def is_statistic(self) -> None:
-        """Return None, because the model has no running statistics."""
 
     @torch.no_grad()
     def loss(self, limit: int | None = None) -> float:
         """Return the mean held-out loss over all texts, optionally on only the first `limit` sequences of each."""
         return fmean(float(self.model(held_out[:limit])) for _, held_out in texts())
-
-    def quality(self) -> dict[str, float]:
-        return {"loss": self.loss()}
-
-
-def _patch_streaming_threshold(setting: Setting) -> Any:
-    """Return a patch that makes "gossip-streamed" average this small model in place, as for large models."""
-    threshold = 0 if setting.method == "gossip-streamed" else limits.STREAMED_ABOVE
-    return mock.patch.object(limits, "STREAMED_ABOVE", threshold)
 
 
 def _parameter_count() -> int:
@@ -166,7 +160,7 @@ def simulate_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
         # Evaluate only one sequence per text during the run, because only the final loss is reported.
         return learner.model, learner.optimizer, learner.step, partial(learner.loss, 1)
 
-    with _patch_streaming_threshold(setting), temporary_folder() as folder:
+    with temporary_folder() as folder:
         run = gossip.torch.simulate(
             member,
             members=setting.members,
@@ -181,46 +175,4 @@ def simulate_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
             delay_s=DELAY_S,
         )
     loss = fmean(learner.loss() for learner in learners.values())
-    steps = fmean(learner.steps for learner in learners.values())
-    return {"loss": loss} | setting.costs(
-        _parameter_count(), steps, mean_bytes_sent(run.result), run.result["virtual_s"]
-    )
-
-
-class LiveLearner(Learner):
-    """A learner in its own process, which sleeps so that each step takes `setting.step_s` seconds."""
-
-    def __init__(self, setting: Setting, number: int) -> None:
-        super().__init__(setting, number)
-        _patch_streaming_threshold(setting).start()
-        self._number = number
-        self._started_at = math.inf
-
-    def step(self, progress: float = 0.0) -> float:
-        now = time.monotonic()
-        self._started_at = min(self._started_at, now)
-        rate = super().step()
-        time.sleep(max(0.0, now + self._setting.step_s - time.monotonic()))
-        return rate
-
-    def finish(self, folder: Path) -> float:
-        """Save the step count and the elapsed time, final averaging included, in `folder`, and return the loss."""
-        (folder / f"{self._number}.json").write_text(json.dumps([self.steps, time.monotonic() - self._started_at]))
-        return self.loss()
-
-
-def live_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
-    """Train in real processes on loopback, each with an upload cap, and return the loss and communication costs."""
-    texts()  # report a missing text once here, instead of in every process
-    cap = setting.upload_bytes_per_s(_parameter_count())
-    options = {
-        "steps": setting.steps * setting.members,
-        "rule": rule,
-        "upload": f"{cap:.0f} B/s" if cap < math.inf else "",
-    }
-    with temporary_folder() as folder:
-        make = partial(LiveLearner, setting)
-        finish = partial(LiveLearner.finish, folder=folder)
-        losses, sent = train_live_members(setting.members, make, finish, **options)
-        steps, seconds = zip(*(json.loads(path.read_text()) for path in folder.glob("*.json")), strict=True)
-    return {"loss": fmean(losses)} | setting.costs(_parameter_count(), fmean(steps), fmean(sent), max(seconds))
+    return {"loss": loss, "MB": mean_bytes_sent(run.result) / 1e6, "seconds": run.result["virtual_s"]}

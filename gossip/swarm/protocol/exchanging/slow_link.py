@@ -1,8 +1,7 @@
 """Warns the user early if their internet link is too slow to benefit from the swarm, and suggests remedies.
 
-The criterion is how many times the bandwidth allows the whole model to be averaged with a peer during the run. With IID
-data, four members whose links allow 2.4 averagings end behind a single machine (analysis/bench/bandwidth.py
---bits 0.005).
+The criterion is how many times the bandwidth allows the whole model to be averaged with a peer during the run. With
+fewer than three averagings, members with IID data gain nothing over a single machine.
 """
 
 from __future__ import annotations
