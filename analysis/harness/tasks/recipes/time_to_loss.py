@@ -18,7 +18,8 @@ Figures = dict[str, float]
 LENGTH_FACTOR = 1.25  # between one run and the next
 LENGTH_MAX = 2.0
 # A length multiplies the recipe's steps for gossip and AdaScale, whose search begins at 1. For the other methods, it is
-# a share of one machine's time, and the search begins at the inverse root of the members.
+# a share of one machine's time, and the search begins at the inverse root of the members, or later on a slow link.
+MEMBERS_PER_BIT = 320  # with this many members for each bit of the link, rounds take about as long as one machine
 
 
 def shortest_run(
@@ -89,6 +90,7 @@ def figures(
             return rivals.train_ddp(run, length)
         return rivals.train_in_rounds(run, length, rivals.Rounds(**settings), link.upload_bytes_per_s)
 
-    first = length_max or first_length or (1.0 if method in ("gossip", "adascale") else members**-0.5)
+    guess = max(members**-0.5, members / (MEMBERS_PER_BIT * bits) if bits else 0.0)
+    first = length_max or first_length or (1.0 if method in ("gossip", "adascale") else guess)
     shortest = 1.0 if method == "gossip" else 0.0
     return shortest_run(train, _recipes_loss(recipe, seed), first, shortest, length_max or LENGTH_MAX)
