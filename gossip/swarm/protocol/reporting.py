@@ -89,7 +89,7 @@ class Reports:
         self.scores.publish()
         if (accuracy := self.scores.accuracy()) is not None:
             self.membership.set_status(accuracy=accuracy)
-        self.membership.is_link_full = self.pacing.decision.limit == Limit.LINK
+        self.membership.is_link_full = self.pacing.decision.limit in (Limit.LINK, Limit.CAP)
         limit = self.pacing.decision.limit if phase == Phase.TRAINING and self.links.up else Limit.UNKNOWN
         self.membership.set_status(phase=phase, step=report.steps, limit=int(limit), **peers, **byte_counts)
         status = self.membership.status

@@ -331,6 +331,21 @@ def test_full_link_forwards_no_statuses_to_a_peer_that_hears_every_member(
     assert {update.key for update in answers[-1].updates} == {ME} | others
 
 
+def test_busy_peer_is_asked_for_its_status_if_nobody_forwards_it(membership: Membership) -> None:
+    """A exchanges with us all the time, so probes go to the quieter B and C, whose links are full."""
+    ages_s = []
+    for tick in range(1, 600):
+        now = tick / 10
+        effects = membership.on_heard(A, now) + membership.on_tick(now, (A, B, C))
+        assert "member_suspect" not in event_names(effects)
+        for peer, ping in sent_messages(effects, msg.Ping):
+            records = (make_update(peer, sequence=tick + 1),) if ping.updates else ()
+            membership.on_heard(peer, now)
+            membership.on_ack(peer, msg.Ack(ping.number, records), now)
+        ages_s.append(now - membership.members[A].heard_at)
+    assert max(ages_s) < 5 * PROBE_INTERVAL_S
+
+
 def test_ping_request_is_served_only_for_linked_target(membership: Membership) -> None:
     """The answer is forwarded with the requester's probe ID."""
     ((target, ping),) = sent_messages(membership.on_ping_request(A, msg.PingRequest(77, B), 1.0, [A, B]), msg.Ping)

@@ -82,7 +82,7 @@ class Membership:
         self.banned: dict[bytes, None] = {}  # keys that the owner has banned, possibly including our own key
         self.rolled_back = 0  # sequence number of the owner's latest command to go back to an earlier state
         self.cut_off_from = 0  # number of members that became unreachable when our last link closed (isolation.py)
-        self.is_link_full = False  # the link limits the exchanges, so that probes take bytes from them
+        self.is_link_full = False  # the link or its cap limits the exchanges, so that probes take bytes from them
         self.late_refutations = LateRefutations(self.members, rng)
         self._rng = rng
         self._has_left = False
@@ -209,6 +209,7 @@ class Membership:
             # Add jitter: probes of different nodes detect a crash sooner if they are spread out in time.
             self._next_probe_at = now + PROBE_INTERVAL_S * self._rng.uniform(0.8, 1.0)
             effects += self._probe_next(now, linked)
+            effects += self._probe_for_status(now, linked)
             self._drop_expired_members(now)
         if self._has_new_suspicion:
             self._has_new_suspicion = False
@@ -460,6 +461,16 @@ class Membership:
         return [
             effect for index, peer in enumerate(targets) for effect in self._ping(peer, now, omits_records=index > 0)
         ]
+
+    def _probe_for_status(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
+        """Probe the peer with the oldest status, if every member could have been probed in turn since it came.
+
+        A peer that exchanges with us is never silent, and a full link does not forward its status.
+        """
+        due_at = now - PROBE_INTERVAL_S * (self.members.alive_count + 1)
+        peers = set(linked) - {probe.target for probe in self._probes.values()}
+        overdue = [member.key for member in self.members.silent_since(due_at) if member.key in peers]
+        return self._ping(overdue[0], now) if overdue else []
 
     def _ping(
         self, target: bytes, now: float, *, on_behalf_of: ProbeRequester = None, omits_records: bool = False
