@@ -208,7 +208,7 @@ def send_owner_command(
     if member:
         click.echo(NEW_TICKET_NOTICE)
         click.echo(
-            f"gossip node --join {delivery.ticket}"
+            swarm.join_command(delivery.ticket)
             if delivery.ticket
             else "run gossip ticket RUN on a machine that runs a node"
         )

@@ -40,7 +40,8 @@ def ticket(run: str, valid_s: float) -> None:
     from gossip.swarm.protocol.interface.routes import describe_addresses
 
     folder = RunFolder.open(Path(run)) if run else newest_run()
-    endpoints = swarm_of_run(folder).endpoints[:SEEDS_MAX]
+    swarm = swarm_of_run(folder)
+    endpoints = swarm.endpoints[:SEEDS_MAX]
     if not endpoints:
         raise SpecError(
             f"{folder.path}: knows no member that accepts connections, so a ticket would have no "
@@ -48,7 +49,7 @@ def ticket(run: str, valid_s: float) -> None:
         )
     new_ticket = mint_run_ticket(folder, endpoints, valid_s, time.time())
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(new_ticket.expiry))
-    click.echo(f"gossip node --join {new_ticket.text()}")
+    click.echo(swarm.join_command(new_ticket.text()))
     addresses = [address for address, _ in endpoints]
     descriptions = dict.fromkeys(
         describe_addresses(address) for address_list in addresses for address in address_list.split(",")

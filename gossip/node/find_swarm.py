@@ -43,6 +43,12 @@ class FoundSwarm:
         """Read the run folder again, if there is one, since a ban may have invalidated the permit."""
         return self if self.run is None else swarm_of_run(self.run)
 
+    def join_command(self, ticket: str) -> str:
+        """Return the command that joins with `ticket`. Without the run's folder, it is that of the built-in trainer."""
+        if self.run is not None and self.run.description().is_program:
+            return f"gossip run --join {ticket} -- COMMAND"
+        return f"gossip node --join {ticket}"
+
 
 def find_swarm(target: str) -> FoundSwarm:
     """Find out how to connect to the swarm that the user has named.

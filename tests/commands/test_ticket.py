@@ -14,7 +14,9 @@ from click.testing import CliRunner
 from gossip.builtin.runs.folder import create_folder
 from gossip.builtin.spec import load
 from gossip.commands.cli import cli
+from gossip.node.folder import RunFolder
 from gossip.node.swarmfile import Endpoint, SwarmFile, write_swarm_file
+from gossip.swarm.description import RunDescription
 from gossip.swarm.net.tickets import parse_ticket
 
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
@@ -44,6 +46,14 @@ def test_ticket_lists_known_members_and_expiry(tmp_path: Path) -> None:
         == json.loads(json_line)["doors"]
     )
     assert 3 * 86_400 - 60 < ticket.expiry - time.time() <= 3 * 86_400
+
+
+def test_ticket_of_a_program_comes_with_the_command_that_runs_one(tmp_path: Path) -> None:
+    run = RunFolder.create(RunDescription.of_program("torch", 100, ("weight 2x2",), "none"), tmp_path / "run")
+    swarm = SwarmFile(swarm_id="00" * 8, swarm_key="5a" * 32, spec_hash="00" * 8, key="01" * 32, address="192.0.2.1:77")
+    write_swarm_file(run.path, swarm)
+    line, json_line = CliRunner().invoke(cli, ["ticket", str(run.path), "--json"]).stdout.splitlines()
+    assert line == f"gossip run --join {json.loads(json_line)['ticket']} -- COMMAND"
 
 
 def test_ticket_fails_without_a_listening_member(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from gossip.deploy.ssh.remote.files import file_size, read_json, resolve_in_home, write
-from gossip.deploy.ssh.remote.folders import JOIN_LINE, Home, NodeFolder
+from gossip.deploy.ssh.remote.folders import Home, NodeFolder
 from gossip.deploy.ssh.remote.gpus import gpus_by_slot
 from gossip.deploy.ssh.remote.replies import LINE_SHOWN, Heartbeat, send_reply
 from gossip.platforms.process.errors import MachineError
@@ -132,8 +132,9 @@ def ticket(home: Home, request: dict) -> dict:
     """
     for node in home.all_nodes():
         if node.pid():
-            argv = [str(home.python), "-P", "-m", "gossip", "ticket", str(node.run), "--valid", request["valid"]]
+            argv = [str(home.python), "-P", "-m", "gossip", "ticket", str(node.run), "--json"]
+            argv += ["--valid", request["valid"]]
             result = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-            if result.returncode == 0 and result.stdout.startswith(JOIN_LINE):
-                return {"ticket": result.stdout.split()[-1]}
+            if result.returncode == 0:
+                return {"ticket": json.loads(result.stdout.splitlines()[-1])["ticket"]}
     return {"ticket": ""}
