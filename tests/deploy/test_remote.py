@@ -23,8 +23,10 @@ from gossip.deploy.ssh import connection as ssh_module
 from gossip.deploy.ssh.collecting import Collection
 from gossip.deploy.ssh.connection import HostError, Ssh
 from gossip.deploy.ssh.hostfile import Host
+from gossip.node.folder import RunFolder
 from gossip.node.swarmfile import SwarmFile, write_swarm_file
 from gossip.platforms.process.processes import process_start_time
+from gossip.swarm.description import RunDescription
 from gossip.swarm.net.tickets import parse_ticket
 from gossip.util.atomic_files import write_atomically
 
@@ -375,7 +377,7 @@ def test_ticket_action_needs_a_running_node(connect: Connect, tmp_path: Path) ->
         swarm_id="00" * 8, swarm_key="11" * 32, spec_hash="22" * 8, key="33" * 32, address="192.0.2.7:7700"
     )
     write_swarm_file(run, swarm)
-    (run / "run.json").write_text("{}")
+    RunFolder(run).describe(RunDescription.of_program("torch", 100, ("weight 2x2",), "none"))
     python = run.parents[2] / "env" / "bin" / "python"
     python.parent.mkdir(parents=True)
     python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
