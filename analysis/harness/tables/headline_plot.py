@@ -41,10 +41,9 @@ def figure() -> Figure:
     """Draw the loss, and the time on a fast and on a slow link."""
     picture, (loss, fast, slow) = new_figure(3, width=10.0, height=3.1)
     alone = _medians(RECIPES, "loss", method="alone")
-    _draw(loss, alone | _on_fast_link("loss"), "gossip, fast link", "C0")
-    _draw(loss, alone | _medians(TIME_TO_LOSS, "loss", method="gossip", bits=0.125), "gossip, slow link", "C0", "o--")
+    _draw(loss, alone | _on_fast_link("loss"), "gossip", "C0")
     _draw(loss, alone | _medians(RECIPES, "loss", method="all-reduce"), "DDP, not tuned", "0.55")
-    loss.set(title="The model", ylabel="held-out loss")
+    loss.set(title="The model, on a fast link", ylabel="held-out loss")
     tuned_ddp = [_medians(TIME_TO_LOSS, "time", method=method) for method in ("all-reduce", "adascale")]
     fastest = {count: min(times[count] for times in tuned_ddp if count in times) for count in set().union(*tuned_ddp)}
     _draw(fast, {1: 1.0} | _on_fast_link("time"), "gossip", "C0")
