@@ -175,7 +175,6 @@ ROUND_METHODS = {
 MODES = {"blocking": {"overlaps": False, "wait": 0.25}, "overlapped": {"overlaps": True}}
 # Other sizes of swarm and other recipes have only the best rival. Its tuning starts from the best settings for four.
 BEST_RIVAL = {"method": "sparse", "overlaps": True, "rate_factor": 8, "period": 2, "bits": 0.125}
-BEST_BLOCKING_RIVAL = {"method": "sparse", "overlaps": False, "rate_factor": 4, "wait": 0.5, "period": 8}
 TIME_TO_LOSS = Benchmark(
     name="time-to-loss",
     summary="How soon gossip and tuned rivals reach the loss of a recipe on one machine.",
@@ -193,14 +192,14 @@ TIME_TO_LOSS = Benchmark(
             "local SGD, blocking": ROUND_METHODS["local SGD"] | MODES["blocking"] | {"bits": 0.125},
             "local SGD, overlapped": ROUND_METHODS["local SGD"] | MODES["overlapped"],
             **{f"DiLoCo, {mode}": ROUND_METHODS["DiLoCo"] | MODES[mode] | {"bits": 0.125} for mode in MODES},
-            **{f"SparseLoCo, {mode}": ROUND_METHODS["SparseLoCo"] | MODES[mode] for mode in MODES},
+            "SparseLoCo, blocking": ROUND_METHODS["SparseLoCo"] | MODES["blocking"] | {"bits": 0.125},
+            "SparseLoCo, overlapped": ROUND_METHODS["SparseLoCo"] | MODES["overlapped"],
             "DDP": {"method": "all-reduce", "bits": 0, "rate_factor": 2},
             "DDP with AdaScale": {"method": "adascale", "bits": 0, "rate_factor": 1},
             "2 members: gossip": {"method": "gossip", "members": 2, "bits": 0.125},
             "2 members: SparseLoCo, overlapped": BEST_RIVAL | {"members": 2, "first_length": 0.45},
             "2 members: DDP": {"method": "all-reduce", "members": 2, "bits": 0, "rate_factor": 4},
             "8 members: gossip": {"method": "gossip", "members": 8},
-            "8 members: SparseLoCo, blocking": BEST_BLOCKING_RIVAL | {"members": 8, "bits": 0.125, "first_length": 0.8},
             "8 members: SparseLoCo, overlapped": ROUND_METHODS["SparseLoCo"] | MODES["overlapped"] | {"members": 8},
             "8 members: DDP with AdaScale": {"method": "adascale", "members": 8, "bits": 0, "rate_factor": 2},
             "nanoGPT: gossip": {"recipe": "gpt", "method": "gossip", "bits": 0.125},
