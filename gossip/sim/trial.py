@@ -42,6 +42,7 @@ CAP_BYTES_PER_S = 3_000  # upload cap for the smaller model: a third of what an 
 # The measured upload rate may exceed the cap by this factor, because one message of a few kB takes seconds at the cap.
 CAP_OVERSHOOT_FACTOR_MAX = 1.5
 CAP_WINDOW_S = 10.0  # the rate is measured over this time
+IN_TRANSIT_S = 10.0  # a misdirected answer may arrive this long after the last fault, at a node that was paused
 RECOVERY_S = 90.0  # time allowed for the swarm to recover after the last fault
 RELATIVE_DISTANCE_MAX = 0.3  # largest distance from the mean model, relative to that model's norm
 # Memory limits per parameter and per block of 256 parameters. A parameter needs three float32: its value, its momentum,
@@ -150,7 +151,7 @@ class _Trial:
         swarm.network.heal()
         swarm.network.model = self._healthy_network
         swarm.network.tamper_hooks.clear()
-        self._audit.liars.clear()
+        swarm.world.after(IN_TRANSIT_S, self._audit.liars.clear)
         self._run_until_recovered()
         self._check_upload_caps()
         mean = self._mean_model()

@@ -85,6 +85,12 @@ def test_final_mean_is_completed_despite_a_fault(seed: int) -> None:
     run_trial(seed, Kind.STREAMED)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [254, 294], ids=["news under a cap", "misdirected answer after the last fault"])
+def test_trial_with_a_rare_coincidence_passes(seed: int) -> None:
+    run_trial(seed)
+
+
 # -- Injected bugs -------------------------------------------------------------------------------------------
 
 
