@@ -197,6 +197,12 @@ def test_two_settings_are_tuned_for_the_score_of_the_benchmark(toy: Benchmark) -
     assert timed.measure({"rate": 1, "period": 64})[-1].tuned == {"rate": 4, "period": 16}
 
 
+def test_rate_is_tuned_again_once_the_period_has_moved(toy: Benchmark) -> None:
+    sys.modules["toy"].figures = lambda seed, rate, period: {"seconds": 9 * period + abs(rate - 8 / period**0.5)}
+    timed = replace(toy, tunes=["rate", "period"], score=lambda row: -row.figures["seconds"])
+    assert timed.measure({"rate": 2, "period": 16})[-1].tuned == {"rate": 8, "period": 1}
+
+
 def test_tuning_runs_end_once_they_cannot_win_but_reported_runs_have_no_limit(toy: Benchmark) -> None:
     def figures(seed: int, rate: float, limit_s: float = math.inf) -> dict[str, float]:
         return {"seconds": min(seed + 10 * abs(rate - 2), limit_s)}

@@ -166,7 +166,7 @@ class Benchmark:
         return runs
 
     def _tune(self, case: Case) -> list[Row]:
-        """Double or halve one setting after the other until neither helps, on a seed that is not reported.
+        """Double or halve one setting after the other until none helps, on a seed that is not reported.
 
         Returns:
             The rows of all trials. There are none if the case has no setting to tune.
@@ -180,12 +180,19 @@ class Benchmark:
                 trials[key] = self.run(case, TUNING_SEED, settings, **limits)
             return self.score(trials[key])
 
+        def neighbours(settings: dict[str, float], name: str) -> list[dict[str, float]]:
+            value = settings[name]
+            half = max(1.0, value // 2) if name in self.integer_settings else value / 2
+            return [settings | {name: new} for new in (half, 2 * value) if 1 / reach <= new / case[name] <= reach]
+
+        reach = 2**DOUBLINGS_MAX
         best = {name: float(case[name]) for name in self.tunes if name in case}
-        for name in list(best):
-            for _ in range(DOUBLINGS_MAX):
-                value = best[name]
-                half = max(1.0, value // 2) if name in self.integer_settings else value / 2
-                best = max([best, best | {name: half}, best | {name: 2 * value}], key=score)
+        before: dict[str, float] = {}
+        while best != before:  # the best rate at one period is not the best at another
+            before = best
+            for name in before:
+                while (better := max([best, *neighbours(best, name)], key=score)) != best:
+                    best = better
         return list(trials.values())
 
     def measure_at_stored_rate(self, case: Case, finished_runs: Sequence[Row] = ()) -> list[Row]:
