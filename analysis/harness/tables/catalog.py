@@ -173,7 +173,7 @@ ROUND_METHODS = {
     "SparseLoCo": {"method": "sparse", "rate_factor": 4, "period": 16},
 }
 MODES = {"blocking": {"overlaps": False, "wait": 0.25}, "overlapped": {"overlaps": True}}
-# Other sizes of swarm and other recipes have only the best rival. Its tuning starts from the best settings for four.
+# Other sizes of swarm and other recipes have only the best rival. These are its best settings for four members.
 BEST_RIVAL = {"method": "sparse", "overlaps": True, "rate_factor": 8, "period": 2, "bits": 0.125}
 TIME_TO_LOSS = Benchmark(
     name="time-to-loss",
@@ -488,7 +488,7 @@ GPU_PACE = Benchmark(
         "period": Column({}, "period", ".1f"),
         "step over plain": Column({}, "step_over_plain", ".2f"),
         "cores": Column({}, "cores", ".2f", False),
-        "bytes for each parameter": Column({}, "bytes_per_value", ".1f", False),
+        "memory, bytes for each parameter": Column({}, "bytes_per_value", ".1f", False),
         "sent, mbit/s": Column({}, "mbit_per_s", ".0f", False),
         "joining, s": Column({}, "join_s", ".1f", False),
     },

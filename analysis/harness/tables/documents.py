@@ -120,11 +120,10 @@ def headlines() -> str:
         "**On a fast link,** four simulated machines train nanoGPT's recipe to a loss of "
         f"{gpt(4, 'gossip'):.2f}, in {gpt(4, 'its share of the time'):.0%} of the time that one needs for "
         f"{gpt(1, 'the recipe'):.2f}.",
-        f"**On slow links.** With 0.125 bits for each parameter and step, four simulated machines reach a smaller "
-        "transformer's loss in "
-        f"{share('gossip')} of the time. Tuned DiLoCo needs {share('DiLoCo, blocking')} and SparseLoCo "
-        f"{share('SparseLoCo, blocking')}; if they overlap their sending, {share('DiLoCo, overlapped')} and "
-        f"{share('SparseLoCo, overlapped')}.",
+        "**On a slow link,** with 0.125 bits for each parameter and step, they reach one machine's loss in "
+        f"{share('nanoGPT: gossip')} of its time. The best rival, SparseLoCo with a tuned rate and overlapped sending, "
+        f"needs {share('nanoGPT: SparseLoCo, overlapped')}. With LoRA, these figures are {share('LoRA: gossip')} and "
+        f"{share('LoRA: SparseLoCo, overlapped')}.",
         f"**Against other tools.** In four live races, gossip takes {_span(_race_ratios('seconds'), '.0%')} of the "
         "time of the fastest of PyTorch, Flower and hivemind.",
     ]
