@@ -173,7 +173,7 @@ ROUND_METHODS = {
     "SparseLoCo": {"method": "sparse", "rate_factor": 4, "period": 16},
 }
 MODES = {"blocking": {"overlaps": False, "wait": 0.25}, "overlapped": {"overlaps": True}}
-# Other sizes of swarm and other recipes have only the best rival. These are its best settings for four members.
+# Other sizes of swarm and other recipes have only the best rival. Its tuning starts near the best settings for four.
 BEST_RIVAL = {"method": "sparse", "overlaps": True, "rate_factor": 8, "period": 2, "bits": 0.125}
 TIME_TO_LOSS = Benchmark(
     name="time-to-loss",

@@ -42,7 +42,7 @@ def figure() -> Figure:
     picture, (loss, fast, slow) = new_figure(3, width=10.0, height=3.1)
     alone = _medians(RECIPES, "loss", method="alone")
     _draw(loss, alone | _on_fast_link("loss"), "gossip", "C0")
-    _draw(loss, alone | _medians(RECIPES, "loss", method="all-reduce"), "DDP, not tuned, steps divided", "0.55")
+    _draw(loss, alone | _medians(RECIPES, "loss", method="all-reduce"), "DDP, not tuned,\nsteps divided", "0.55")
     loss.set(title="The model, on a fast link", ylabel="held-out loss")
     tuned_ddp = [_medians(TIME_TO_LOSS, "time", method=method) for method in ("all-reduce", "adascale")]
     fastest = {count: min(times[count] for times in tuned_ddp if count in times) for count in set().union(*tuned_ddp)}
