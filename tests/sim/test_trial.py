@@ -56,7 +56,14 @@ def test_trial_is_deterministic() -> None:
     assert run_trial(7) == run_trial(7) != run_trial(14)
 
 
+@pytest.fixture
+def low_cap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lower the trials' upload cap, so that a capped member falls far behind."""
+    monkeypatch.setattr("gossip.sim.trial.CAP_BYTES_PER_S", 2_000)
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("low_cap")
 @pytest.mark.parametrize("seed", [57, 158])
 def test_slow_member_with_an_upload_cap_catches_up(seed: int) -> None:
     """It lags until no peer can decode its blocks, and the peers' weights are over twice as large as its own."""
@@ -216,7 +223,6 @@ def refuse_large_copies_for_good(patch: pytest.MonkeyPatch) -> None:
         (reject_every_update, 1, "close together"),
         (report_every_peer, 14, "accept every honest member"),
         (find_every_peer_far, 6, "accept every honest member"),
-        (refuse_large_copies_for_good, 57, "close together"),
     ],
 )
 def test_defence_that_shuts_out_honest_members_fails_the_trial(
@@ -225,6 +231,14 @@ def test_defence_that_shuts_out_honest_members_fails_the_trial(
     inject_bug(monkeypatch)
     with pytest.raises(TrialFailed, match=rule):
         run_trial(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("low_cap")
+def test_member_that_never_accepts_large_copies_fails_the_trial(monkeypatch: pytest.MonkeyPatch) -> None:
+    refuse_large_copies_for_good(monkeypatch)
+    with pytest.raises(TrialFailed, match="close together"):
+        run_trial(57, Kind.BUILT_IN)
 
 
 def apply_model_update_twice(patch: pytest.MonkeyPatch) -> None:
