@@ -27,7 +27,7 @@ if TYPE_CHECKING:
         train,
     )
 
-__version__ = "0.9.0.dev0"
+__version__ = "0.9.0"
 __all__ = [
     "Conditions",
     "Experiment",
