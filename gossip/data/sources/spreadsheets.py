@@ -120,7 +120,7 @@ def _read_sheets(book: Any, sheets: Sequence[str], size: int) -> dict[str, list[
     """Return each sheet's non-empty rows. `size` is the uncompressed file size. Raises ValueError or CalamineError."""
     rows_by_sheet = {}
     for title in sheets:
-        sheet = book.get_sheet_by_name(title)
+        sheet = book.get_sheet_by_name(title, load_merged_cells=False)
         if sheet.height * sheet.width > max(CELL_COUNT_ALWAYS_ALLOWED, CELLS_PER_BYTE_MAX * size):
             raise ValueError(f"a cell of sheet {title!r} lies far outside the table: delete it")
         if rows := [row for row in sheet.to_python() if row.count("") < len(row)]:
