@@ -309,7 +309,7 @@ class Launcher:
         """End all nodes that still run, so that no process is left behind: ask them to leave, then kill them."""
         self._announce_stop()
         running = self._running_nodes()
-        for child in running:
+        for child in self.children.values():
             if child.process.stdin is not None:  # a node leaves the swarm when its standard input closes
                 with contextlib.suppress(OSError):  # the node has exited without reading its last input line
                     child.process.stdin.close()
