@@ -493,24 +493,6 @@ GPU_PACE = Benchmark(
         "joining, s": Column({}, "join_s", ".1f", False),
     },
 )
-LARGE_ON_A_BUDGET = Benchmark(
-    name="large-models-capped",
-    summary="The same fine-tuning in a longer run, at 0.025 bits per parameter and step.",
-    has_texts=True,
-    module="harness.tasks.large_models",
-    live_method="gossip",
-    seeds=(41,),
-    heading="200 steps",
-    lines={
-        label: {"steps": 200, "rate": 1e-4} | case
-        for label, case in {
-            "the first member alone": {"method": "alone"},
-            "gossip, 0.025 bits": {"method": "gossip", "bits": 0.025},
-            "local SGD, 4 bits": {"method": "local", "megabytes": 85},
-        }.items()
-    },
-    columns=LARGE.columns,
-)
 LANGUAGE_MODEL = Benchmark(
     name="language-model",
     summary="LoRA on three different texts, beside pooled texts and each text alone.",
