@@ -13,6 +13,7 @@ from gossip.errors import GossipError
 from gossip.node.history import Event
 from gossip.node.observe import read_events
 from gossip.node.record import Record
+from gossip.node.swarm_curves import SwarmCurves
 from gossip.node.timeline import Moment, moments_of
 from gossip.swarm.description import RunDescription
 from gossip.util.text import decode
@@ -34,6 +35,7 @@ class Run:
     spec: dict[str, Any]
     result: dict[str, Any]
     events: list[Event] = field(repr=False)
+    curves: SwarmCurves = field(repr=False)  # read at once, since a simulation's folder may be temporary
     record: Record | None = field(default=None, repr=False)
 
     @property
@@ -54,7 +56,7 @@ class Run:
         """Return the curve of "accuracy", "held_out_loss" or "loss". Each point's `accuracy_mean` holds the mean."""
         if self.record is None and metric != "loss":
             return moments_of(self.events, metric)
-        curves = (self.record or Record.open(self.folder)).curves
+        curves = self.curves
         seconds = curves.times(metric)
         totals = ([round(total) for total in curves.total(counter, seconds)] for counter in ("samples", "bytes_sent"))
         points = zip(
@@ -95,9 +97,11 @@ def read_run(path: str | Path, name: str = "") -> Run:
     else:
         spec = parse_toml(decode((folder.path / "spec.toml").read_bytes()))
     if record.has_swarm_result:
-        return Run(name or record.name, folder.path, spec, record.result(), list(read_events(folder.events)))
+        events = list(read_events(folder.events))
+        return Run(name or record.name, folder.path, spec, record.result(), events, record.curves)
     results = [node.result | {"node": node.name} for node in record.history.nodes.values() if node.result]
-    return Run(name or record.name, folder.path, spec, _with_traffic(record.result(), results), results, record)
+    result = _with_traffic(record.result(), results)
+    return Run(name or record.name, folder.path, spec, result, results, record.curves, record)
 
 
 def read_runs(paths: Sequence[str]) -> list[Run]:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import re
 import runpy
+import shutil
 import sys
 import tomllib
+from dataclasses import replace
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
@@ -197,10 +199,16 @@ def test_comparison_shows_only_differing_settings(run: finished_runs.Run, single
 def test_live_and_simulated_runs_differ_in_one_key(run: finished_runs.Run) -> None:
     """The simulated network conditions are unknown for a live run, so they do not count as differences."""
     unknown = {"conditions", "step_s", "seed"}
-    real = finished_runs.Run(
-        "real", run.folder, run.spec, {k: v for k, v in run.result.items() if k not in unknown}, run.events
-    )
+    real = replace(run, name="real", result={k: v for k, v in run.result.items() if k not in unknown})
     assert compare_runs.differences([run, real]) == {"world": ["simulated", "real"]}
+
+
+def test_run_keeps_its_curves_after_its_folder_is_deleted(run: finished_runs.Run, tmp_path: Path) -> None:
+    """The notebooks simulate in temporary folders."""
+    copy = finished_runs.read_run(shutil.copytree(run.folder, tmp_path / "copy"))
+    shutil.rmtree(copy.folder)
+    assert copy.curve("loss") == run.curve("loss") != []
+    assert copy.moments == run.moments != []
 
 
 def test_read_run_accepts_a_single_nodes_folder(run: finished_runs.Run, tmp_path: Path) -> None:
