@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 import subprocess
 import sys
 import zipfile
@@ -9,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from gossip.deploy.ssh.wheels import fingerprint, make_wheel
+from gossip.deploy.ssh.wheels import dependency_wheels, fingerprint, make_wheel
+from gossip.errors import SpecError
 
 
 @pytest.mark.slow
@@ -38,3 +41,18 @@ def test_same_sources_have_the_same_fingerprint(tmp_path: Path) -> None:
     with zipfile.ZipFile(first, "a") as archive:
         archive.writestr("gossip/new.py", "")
     assert fingerprint(first) != second
+
+
+def test_wheelhouse_without_gossips_own_requirements_gets_the_command_that_fetches_them(tmp_path: Path) -> None:
+    """A user who downloads the project's requirements.txt may have no clone of gossip."""
+    (numpy := tmp_path / "numpy-2.4.0-cp314-cp314-manylinux_2_28_x86_64.whl").touch()
+    (tmp_path / "gossip_sgd-0.0.1-py3-none-any.whl").touch()
+    assert dependency_wheels(tmp_path, needs_all=False) == [numpy]
+    with pytest.raises(SpecError, match="no wheels of pyzmq, msgpack") as raised:
+        dependency_wheels(tmp_path, needs_all=True)
+    for word in shlex.split(str(raised.value).splitlines()[-1]):
+        if match := re.match(r"([a-z0-9-]+)>=", word):
+            (tmp_path / f"{match[1].replace('-', '_')}-1-py3-none-any.whl").touch()
+    assert numpy in dependency_wheels(tmp_path, needs_all=True)
+    with pytest.raises(SpecError, match="no wheels of pyzmq, numpy"):
+        dependency_wheels(tmp_path / "missing", needs_all=False)

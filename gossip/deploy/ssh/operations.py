@@ -21,7 +21,7 @@ from gossip.deploy.ssh.features import features_to_send
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.program_results import ProgramResults
 from gossip.deploy.ssh.shipment import Shipment
-from gossip.deploy.ssh.wheels import fingerprint, make_wheel, wheels_in
+from gossip.deploy.ssh.wheels import dependency_wheels, fingerprint, make_wheel
 from gossip.errors import GossipError, NetworkError
 from gossip.node.history import COMPLETED
 from gossip.swarm.net.tickets import parse_ticket
@@ -58,7 +58,8 @@ class Operations(Calls):
         """
         wheel = self._deployed_wheel()
         # Called early, so that an invalid --wheelhouse fails before any host is changed.
-        dependencies = self._dependency_wheels()
+        wheelhouse, needs_all = self.deployment.options.wheelhouse, not self.deployment.options.system_site_packages
+        dependencies = dependency_wheels(Path(wheelhouse), needs_all=needs_all) if wheelhouse else []
         new_wheel = wheel if only and wheel else make_wheel(self.state.path / "built")
         with self.show_progress(self.deployment.hosts) as table:
             available_hosts = [host for host in self.deployment.hosts if host.label not in self.absent]
@@ -159,18 +160,6 @@ class Operations(Calls):
                 "then gossip deploy up"
             )
         return deployed_wheel
-
-    def _dependency_wheels(self) -> list[Path]:
-        """Return the wheels of the dependencies; [] without --wheelhouse.
-
-        Raises SpecError if that folder has none.
-        """
-        wheelhouse = self.deployment.options.wheelhouse
-        return (
-            [path for path in wheels_in(Path(wheelhouse)) if not path.name.startswith("gossip_sgd-")]
-            if wheelhouse
-            else []
-        )
 
     def _start_planned_nodes(self, host_status: Outcome, hosts: list[Host]) -> Outcome:
         """Start the nodes planned on these hosts, except nodes that are running or have finished.

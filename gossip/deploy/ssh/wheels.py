@@ -5,14 +5,20 @@ from __future__ import annotations
 import base64
 import hashlib
 import importlib.metadata
+import shlex
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
 from gossip.errors import GossipError, SpecError
+from gossip.util.name_lists import join_first_names
 from gossip.util.shipped import PACKAGE, experiment_folder, recipe_folder
 
 DISTRIBUTION = "gossip-sgd"
+NAMES_SHOWN = 3
 WHEEL_METADATA = "Wheel-Version: 1.0\nGenerator: gossip deploy\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 ZIP_EPOCH = (1980, 1, 1, 0, 0, 0)  # fixed timestamp, so that the same sources give the same wheel
 
@@ -27,12 +33,7 @@ def make_wheel(output_dir: Path) -> Path:
         GossipError: If gossip is not installed.
         OSError: If the wheel cannot be written.
     """
-    try:
-        distribution = importlib.metadata.distribution(DISTRIBUTION)
-    except importlib.metadata.PackageNotFoundError as error:
-        raise GossipError(
-            f"{PACKAGE} is not installed, so what it depends on is not known; pip install it, then try again"
-        ) from error
+    distribution = _distribution()
     output_dir.mkdir(parents=True, exist_ok=True)
     for old in output_dir.glob("*.whl"):
         old.unlink()
@@ -68,12 +69,31 @@ def fingerprint(wheel: Path) -> str:
     return digest.hexdigest()[:16]
 
 
-def wheels_in(folder: Path) -> list[Path]:
-    """Return the wheels in a folder. Raises SpecError if there are none."""
-    wheels = sorted(folder.glob("*.whl")) if folder.is_dir() else []
-    if not wheels:
-        raise SpecError(f"{folder}: no wheels there; make them with: pip download -r requirements.txt -d {folder}")
+def dependency_wheels(folder: Path, *, needs_all: bool) -> list[Path]:
+    """Return the wheels in a folder, except gossip's own.
+
+    Raises SpecError if there are none or, with `needs_all`, if a package that gossip requires is not among them.
+    """
+    wheels = [path for path in sorted(folder.glob("*.whl")) if not path.name.startswith("gossip_sgd-")]
+    names = {canonicalize_name(path.name.partition("-")[0]) for path in wheels}
+    required = [each for each in map(Requirement, _distribution().requires or ()) if each.marker is None]
+    missing = [each.name for each in required if canonicalize_name(each.name) not in names]
+    if not wheels or (needs_all and missing):
+        command = shlex.join(["pip", "download", "-d", str(folder), "--only-binary=:all:", *map(str, required)])
+        raise SpecError(
+            f"{folder}: has no wheels of {join_first_names(missing, NAMES_SHOWN)}, which gossip needs. Fetch them with "
+            f"this command; for hosts unlike this machine, add --python-version and --platform:\n{command}"
+        )
     return wheels
+
+
+def _distribution() -> importlib.metadata.Distribution:
+    try:
+        return importlib.metadata.distribution(DISTRIBUTION)
+    except importlib.metadata.PackageNotFoundError as error:
+        raise GossipError(
+            f"{PACKAGE} is not installed, so what it depends on is not known; pip install it, then try again"
+        ) from error
 
 
 def _package_files() -> Iterator[tuple[str, bytes]]:
