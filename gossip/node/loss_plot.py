@@ -25,6 +25,7 @@ MARK_TEXTS = {
 }  # fmt: skip
 MEMBER_MARKS = ("joined", "left", "killed")
 FAINT_COLOUR = "#c3c9d0"
+LAST_SHARE = 0.1  # of a curve, averaged for its last training loss, since each point is of a single batch
 LOSS_MAX = 1e300  # a peer may claim any loss, and the axis must not overflow
 
 
@@ -102,9 +103,11 @@ def summary_line(record: Record) -> str:
         f"{end[0]:,.0f} s" if end[0] < 7200 else f"{end[0] / 3600:,.1f} h",
         f"{format_bytes(curves.total('bytes_sent', end)[0])} sent",
     ]
-    for metric, label in (("loss", "loss"), ("held_out_loss", "held-out loss")):
-        if (last := curves.mean(metric, curves.times(metric)[-1:])) and last[0] is not None:
-            parts.append(f"{label} {last[0]:.4g}")
+    for metric, label, share in (("loss", "loss", LAST_SHARE), ("held_out_loss", "held-out loss", 0.0)):
+        times = curves.times(metric)
+        last = curves.mean(metric, times[-max(1, int(share * len(times))) :])
+        if losses := [loss for loss in last if loss is not None]:
+            parts.append(f"{label} {sum(losses) / len(losses):.4g}")
     return ", ".join(parts)
 
 

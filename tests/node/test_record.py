@@ -141,3 +141,10 @@ def test_rotated_record_stays_small_and_keeps_its_beginning(tmp_path: Path, monk
             times = [status["t"] for status in history.nodes[name].statuses]
             assert times == sorted(set(times)) and (times[0], times[-1]) == (1, 2_999)
             assert sum(at < 300 for at in times) >= 10
+
+
+def test_logs_last_loss_is_not_that_of_one_batch(tmp_path: Path) -> None:
+    losses = [*[9.0] * 36, 1.0, 1.0, 1.0, 5.0]
+    events = [event(t, "status", run_s=t, **figures(t, loss)) for t, loss in enumerate(losses, 1)]
+    result = CliRunner().invoke(log, [str(write_member(tmp_path / "noisy", "aa", *events))])
+    assert result.output.splitlines()[0].endswith(", loss 2")
