@@ -4,6 +4,12 @@
 const AXES = {step: "steps", t: "time", samples: "samples", bytes_sent: "bytes sent"};
 const FIGURES = {accuracy: "accuracy", loss: "loss", held_out_loss: "loss on held-out samples", own_accuracy: "accuracy on its own samples", samples_per_s: "samples per second"};
 const AXIS_TEXT = {step: show.count, t: show.time, samples: show.count, bytes_sent: show.bytes};
+const TIME_UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
+/** Writes a tick's seconds in the largest unit that needs no rounding. */
+const timeTick = (seconds) => {
+  const [size, unit] = TIME_UNITS.find(([size]) => seconds && seconds % size === 0) ?? [1, "s"];
+  return `${seconds / size} ${unit}`;
+};
 const TIME_TICKS_S = [1, 2, 5, 10, 20, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, ...[1, 2, 5, 10, 30, 100, 1000].map((days) => 86400 * days)];
 const MEAN_POINTS_MAX = 300;
 
@@ -100,7 +106,7 @@ function chart(title, curves, axis, isLogarithmic) {
       })),
     ],
     axes: [
-      {stroke, grid, ticks: grid, space: 70, values: (_, values) => values.map(AXIS_TEXT[axis]), ...(axis === "t" && {incrs: TIME_TICKS_S})},
+      {stroke, grid, ticks: grid, space: 70, values: (_, values) => values.map(axis === "t" ? timeTick : AXIS_TEXT[axis]), ...(axis === "t" && {incrs: TIME_TICKS_S})},
       {stroke, grid, ticks: grid, size: 64, values: (_, values) => values.map(fromPlot).map(tickText), ...(isLogarithmic && {splits: (_, __, low, high) => logTicks(low, high)})},
     ],
     legend: {show: curves.length <= 20, markers: {dash: (_, at) => ["solid", "dashed", "dotted", "double"][at && dash(at - 1)]}},
