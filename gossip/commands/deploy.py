@@ -230,7 +230,7 @@ def measure(name: str, megabytes: float) -> None:
 @click.argument("folder", type=FOLDER, metavar="DIR")
 @name_option
 @as_json
-@flag("--checkpoints", "Also fetch each node's newest checkpoint, which is a few times as large as the model.")
+@flag("--checkpoints", "With the built-in trainer, also fetch each node's newest checkpoint: a few models in size.")
 def collect(folder: Path, name: str, checkpoints: bool) -> None:
     """Fetch the models and events of all nodes.
 

@@ -27,6 +27,10 @@ from gossip.util.units import format_bytes
 
 RUN_FOLDER = "gossip-run"  # beside a member's fetched files: its events, and its final model
 NAMES_SHOWN = 5
+NO_FINAL_WEIGHTS = (
+    "there are no final weights yet, so the swarm's model is not among these files, and down --purge would delete it. "
+    "To end a running swarm now and get its model, run gossip deploy stop, and collect again"
+)
 TENSOR_ENTRY = re.compile(r".*/data/[0-9]+|.*\.npy")
 
 
@@ -91,6 +95,8 @@ class ProgramResults:
             yield "the program has written no file in its folder yet"
         is_equal = {name: len(of) == len(compared) and len({*of.values()}) == 1 for name, of in versions.items()}
         final = [name for name in versions if name.startswith(f"{RUN_FOLDER}/final.")]
+        if members and not final:
+            yield NO_FINAL_WEIGHTS
         is_common = bool(common.holders)
         ranked = sorted(
             (name for name in versions if name not in final),
