@@ -582,7 +582,8 @@ class LoopMember(JoinedModel):
                         self._on_end_together()
                     self._report(self._load_final_model(self._trainer.finish(self._node)))
                 else:
-                    self._node.stop("the loop has ended")  # first, since the others may have to pause
+                    # First, since the others may have to pause.
+                    self._node.stop("the loop has ended" if is_over else "the loop was stopped before the run's end")
                     self._save_unfinished(is_voluntary=exc_type is None and not is_over)
             finally:
                 self._checkpoints.close()

@@ -105,9 +105,9 @@ def headlines(report: Report) -> list[str]:
     ]
 
 
-def summary_lines(swarm: Report) -> Iterator[str]:
+def summary_lines(swarm: Report, *, is_past: bool = False) -> Iterator[str]:
     """Yield what is known of a swarm's progress, time left, loss, traffic and speed-up."""
-    unit, is_running = swarm.get("unit", "samples"), "members" in swarm
+    unit, is_running = swarm.get("unit", "samples"), "members" in swarm and not is_past
     if is_running and (total := swarm["samples_total"]):
         time_s = swarm.get("time_s")
         is_limited_by_time = time_s is not None and swarm["run_s"] / time_s >= swarm["samples"] / total
@@ -213,7 +213,7 @@ def _headlines_from_run_folder(report: Report) -> list[str]:
         f"PAST: {swarm['experiment']} {state_text}; this is what {report['run']} says",
         f"last event {last_event_text}; {swarm['progress']:.1%} done{outcome_text}"
         + (f", accuracy {accuracy:.1%}" if accuracy is not None else ""),
-        *summary_lines(swarm),
+        *summary_lines(swarm, is_past=True),
         *([f"accuracy: {note}"] if note else []),
     ]
 

@@ -99,6 +99,17 @@ def test_checkpoint_with_more_than_the_weights_is_recognised(renter: Renter) -> 
     lines = renter.user.invoke("collect", "results").output.splitlines()
     assert any("last.npz" in line and "the final weights on both members" in line for line in lines)
     assert any("best.npz" in line and "each member's own version" in line for line in lines)
+    assert not any("no final weights" in line for line in lines)
+
+
+def test_collect_says_that_it_has_not_fetched_the_model_of_an_unfinished_run(renter: Renter) -> None:  # noqa: F811
+    renter.rent(GOOGLE, result={})
+    (node,) = renter.disks.glob(".gossip/*/*/nodes/*")
+    (node / "run/final.weights.h5").unlink()
+    (node / "work").mkdir()
+    (node / "work/notes.txt").write_text("epoch 1")
+    output = renter.user.invoke("collect", "results").output
+    assert "notes.txt" in output and "no final weights yet" in output and "gossip deploy stop" in output
 
 
 def installed(root: Path, name: str, more_files: dict[str, str]) -> Home:
@@ -205,4 +216,4 @@ def test_status_shows_the_deployment_of_its_folder(renter: Renter) -> None:  # n
     (node / "run/run.json").write_text(json.dumps({"spec": json.loads(DESCRIPTION.canonical)}))
     renter.user.invoke("collect", "results")
     saved = CliRunner().invoke(cli, ["status", "results"]).output
-    assert all(fact in saved for fact in ("gpu-box", "laptop", "mean loss 0.600, 4.0 MB sent", "now 1.5 times as fast"))
+    assert all(fact in saved for fact in ("gpu-box", "laptop", "mean loss 0.600, 4.0 MB sent", "was 1.5 times as fast"))

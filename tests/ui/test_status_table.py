@@ -108,6 +108,13 @@ def test_report_from_run_folder_is_marked_as_past() -> None:
     assert "was training" in text and "finished" in text and "UNREACHABLE" in text
 
 
+def test_past_report_claims_no_present_speed() -> None:
+    """A killed member's last status is that of a running swarm."""
+    swarm = live_report(training=2, speed_up=1.9, work_per_s=90_000.0, result=None, last_event=1.0)["swarm"]
+    text = "\n".join(headlines({"when": "past", "run": "runs/x", "swarm": swarm, "nodes": [node("n0")]}))
+    assert "the swarm was 1.9 times" in text and "now 1.9" not in text and " left" not in text
+
+
 def test_long_path_is_not_broken() -> None:
     swarm = {"experiment": "mnist-mlp", "result": None, "progress": 0.5, "last_event": 1_700_000_000.0}
     run = "runs/my experiments/" * 6

@@ -36,7 +36,7 @@ from gossip.swarm.protocol.interface.wire_events import (
 # The stages that a dial goes through, in order: TCP connect, CURVE handshake, and waiting for the welcome. Each stage
 # is named by the error code of a dial that fails there, and maps to the error message.
 _FAILURE_REASON_BY_STAGE = {
-    "UNREACHABLE": "nothing answers there; is that node running, and its port open to us?",
+    "UNREACHABLE": "nothing answers there; check that the node runs, and that its port is open to us",
     "NO_HANDSHAKE": "the connection ends during the handshake: that node has stopped and something else has its port, "
     "or it has a new key, bans ours, or is still starting",
     "NO_WELCOME": "it did not answer our hello",

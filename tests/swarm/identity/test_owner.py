@@ -145,7 +145,7 @@ def test_connecting_to_finished_run_reports_it_is_over(tmp_path: Path) -> None:
         endpoint = f"127.0.0.1:{placeholder.getsockname()[1]}", bytes(32)
     swarm = FoundSwarm(mint_permit(bytes(32), valid_for_s=60.0, now=time.time()), (endpoint,), run)
     run.note(result={"outcome": "left"})
-    with pytest.raises(NetworkError, match="is that node running"):
+    with pytest.raises(NetworkError, match="check that the node runs"):
         connect_client(swarm)
     run.note(result={"outcome": "finished"})
     with pytest.raises(NetworkError, match="this run is over, so there is no node to contact"):
