@@ -22,8 +22,7 @@ from pathlib import Path
 from statistics import median
 
 from gossip.errors import GossipError
-from gossip.loop.saving.folder_checkpoint import checkpointed_member
-from gossip.node.history import SAVED_MEMBER
+from gossip.loop.saving.folder_checkpoint import OPTIMIZER_NAME, checkpointed_member
 from harness.cli import ArgumentParser, Option, log_progress, print_result, run_script
 from harness.live.lab import TIMEOUT_S, Lab, printed_json
 from harness.live.processes import ENDLESS, wait_until
@@ -63,11 +62,12 @@ def measure(lab: Lab, parameters: float, step_s: float) -> dict[str, float]:
     member = lab.call("member", train, parameters, step_s)
     member.wait_for_text("{", TIMEOUT_S)
     log_progress("waiting for a regular save")
-    wait_until(lambda: (run / SAVED_MEMBER).exists() or member.process.poll() is not None, TIMEOUT_S, "a save")
+    last_file = run / OPTIMIZER_NAME
+    wait_until(lambda: last_file.exists() or member.process.poll() is not None, TIMEOUT_S, "a save")
     steps, regular = printed_json(member), checkpointed_member(run)
     wait_until(lambda: len(printed_json(member)) > len(steps) or member.process.poll() is not None, TIMEOUT_S, "a step")
     steps = printed_json(member)
-    size = sum(path.stat().st_size for path in run.glob("member-*"))
+    size = sum(path.stat().st_size for path in (*run.glob("member-*.weights"), last_file))
     log_progress("sending SIGTERM")
     time.sleep(step_s / 2)
     signalled_at = member.interrupt(signal.SIGTERM)
