@@ -83,9 +83,8 @@ class StepCountRun:
         assert self.swarm.run(
             30 + 2 * max(self.swarm.nodes[n].machine.timing.step_s for n in self.swarm.nodes), self.is_over
         )
-        assert -STALENESS_S * self.steps_per_s <= self.finished - self.steps <= self.tolerance, (
-            f"{self.finished} of {self.steps}"
-        )
+        missing_max = max(1, STALENESS_S * self.steps_per_s)  # progress is an average, which is rounded to a step
+        assert -missing_max <= self.finished - self.steps <= self.tolerance, f"{self.finished} of {self.steps}"
 
     def is_over(self) -> bool:
         return not self.swarm.alive()

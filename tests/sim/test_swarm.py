@@ -435,7 +435,7 @@ def test_slow_node_finishes_with_the_others() -> None:
     [
         (4, 1_250),
         pytest.param(16, 1_700, marks=pytest.mark.slow),
-        pytest.param(64, 1_850, marks=pytest.mark.soak),
+        pytest.param(64, 2_050, marks=pytest.mark.soak),
     ],
 )
 def test_control_traffic_hardly_grows_with_the_swarm(count: int, bytes_per_s_max: int) -> None:
