@@ -12,6 +12,7 @@ import platform
 import shutil
 import signal
 import subprocess
+import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -20,9 +21,7 @@ import pytest
 
 CHECKOUT = Path(__file__).parents[2]
 TOOLS = {"buildah": "buildah", "mmdebstrap": "mmdebstrap", "ip": "iproute2"}  # command -> Debian's package
-BASE_PACKAGES = (
-    "python3,python3-venv,libstdc++6,dash,coreutils,findutils,libc-bin"  # packages that the base image needs
-)
+BASE_PACKAGES = "python3,python3-venv,libstdc++6,dash,coreutils,findutils,libc-bin"
 # Sets up the container's mounts, and runs a command inside it. Its arguments are the root folder, the volume, the user,
 # and the command, which becomes process 1 of the new namespaces.
 ENTER_SCRIPT = """
@@ -67,7 +66,8 @@ class Store:
     def make_base(self) -> str:
         """Build a small Debian image with Python.
 
-        Packages are unpacked but not configured, which is ten times faster.
+        Packages are unpacked but not configured, which is ten times faster. Unless this Python is Debian's, it goes
+        into /usr/local, where the official image has its own.
         """
         root = self.folder / "base.tar"
         # Use this machine's Debian release, because its signing keys are already installed.
@@ -76,6 +76,8 @@ class Store:
         container = self.buildah("from", "scratch")
         self.buildah("add", "--quiet", container, root, "/")
         root.unlink()
+        if sys.base_prefix != "/usr":
+            self.buildah("add", "--quiet", container, Path(sys.base_prefix).resolve(), "/usr/local")
         return self.buildah("commit", "--quiet", "--rm", container, "localhost/base")
 
     def build(self, base: str) -> Image:
