@@ -111,27 +111,24 @@ def measure(
         keep_rates: Whether to reuse stored learning rates instead of tuning them again.
     """
     log_progress(f"{benchmark.name}: {len(cases)} of {len(benchmark.cases())} cases to measure")
-    live_cases = [case for case in cases if benchmark.case_kind(case) == "live"]
     remaining = len(cases)
     measure_case = benchmark.measure_at_stored_rate if keep_rates else benchmark.measure
     if confirm:
         measure_case = partial(benchmark.confirm, keep_rate=keep_rates)
-    in_turns = partial(benchmark.measure_in_turns, live_cases, keep_rates)
-    simulations = [partial(measure_case, case) for case in cases if case not in live_cases]
-    for jobs, pool_size in ((simulations, processes), ([in_turns] if live_cases else [], 1)):
-        workers = process_pool(pool_size)
-        try:
-            for future in as_completed([workers.submit(job) for job in jobs]):
-                new_rows = future.result()
-                last = max(new_rows, key=lambda row: row.seed)  # a reported run, not one that tuned the rate
-                other_cases = [case for case in benchmark.cases() if all(row.case != case for row in new_rows)]
-                rows.write(
-                    benchmark.name, [row for row in rows.read(benchmark.name) if row.case in other_cases] + new_rows
-                )
-                remaining -= len(benchmark.cases()) - len(other_cases)
-                log_progress(f"{remaining} left; {format_row(last.case | last.tuned)}: {format_row(last.figures)}")
-        finally:
-            workers.shutdown(cancel_futures=True)
+    jobs = [partial(measure_case, case) for case in cases]
+    if cases and benchmark.kind == "live":
+        jobs, processes = [partial(benchmark.measure_in_turns, cases, keep_rates)], 1
+    workers = process_pool(processes)
+    try:
+        for future in as_completed([workers.submit(job) for job in jobs]):
+            new_rows = future.result()
+            last = max(new_rows, key=lambda row: row.seed)  # a reported run, not one that tuned the rate
+            other_cases = [case for case in benchmark.cases() if all(row.case != case for row in new_rows)]
+            rows.write(benchmark.name, [row for row in rows.read(benchmark.name) if row.case in other_cases] + new_rows)
+            remaining -= len(benchmark.cases()) - len(other_cases)
+            log_progress(f"{remaining} left; {format_row(last.case | last.tuned)}: {format_row(last.figures)}")
+    finally:
+        workers.shutdown(cancel_futures=True)
 
 
 def refuse_mixed_texts(benchmark: Benchmark, cases: Sequence[Case]) -> None:

@@ -4,9 +4,8 @@
 
 Each member is a process with one thread in a network namespace, so this needs root. As a baseline, each member times
 the plain training loop before it joins and after it has left, at a learning rate of 0. With --lead, the first member
-makes that many steps before the others join, and waits for them. `python analysis/run.py large-models` compares the
-loss with other methods. The models 350m (GPT-2's shape) and 1b (bfloat16, whose steps only add noise) have random
-weights.
+makes that many steps before the others join, and waits for them. The models 350m (GPT-2's shape) and 1b (bfloat16,
+whose steps only add noise) have random weights.
 
 CPU times are per step. cpu_s covers all of a member's threads while it is in the swarm, and loop_cpu_s only the
 training loop's own work. Unlike cpu_s / plain_cpu_s, cpu_s / loop_cpu_s is not affected by drift in the machine's
@@ -18,10 +17,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from harness.cli import ArgumentParser, Option, report, run_script
-from harness.tasks.fine_tuning import (
-    DEFAULT_MODEL,
-    Task,
-)
+from harness.tasks.fine_tuning import DEFAULT_MODEL, Task
 from harness.tasks.large_models import run_swarm
 
 

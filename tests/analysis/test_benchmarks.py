@@ -296,9 +296,9 @@ def test_table_without_rows_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("python", "arguments", "is_refused"),
     [
-        ("3.11.2", "--only off=turns", True),
-        ("3.11.7", "--only off=turns", False),
-        ("3.11.2", "", False),
+        ("3.14.2", "--only off=turns", True),
+        ("3.14.8", "--only off=turns", False),
+        ("3.14.2", "", False),
     ],
 )
 def test_rows_with_another_pythons_texts_are_not_mixed_with_stored_ones(

@@ -23,7 +23,7 @@ from harness.tables.rows import Kind, Row
 Case = dict[str, Any]
 TUNING_SEED = 1
 DOUBLINGS_MAX = 4  # how often tuning may double or halve a setting
-TEXTS_PYTHON = "3.11.7"  # the Python whose source, manual and C headers are the texts of the stored rows
+TEXTS_PYTHON = "3.14.8"  # the Python whose source, manual and C headers are the texts of the stored rows
 
 
 def is_current(row: Row) -> bool:
@@ -83,7 +83,6 @@ class Benchmark:
     lines: Mapping[str, Case]
     columns: Mapping[str, Column]
     kind: Kind = "simulated"
-    live_method: str = ""  # a method that runs in real processes, in an otherwise simulated table
     tunes: Sequence[str] = ()  # the arguments to tune, such as the learning rate, in the cases that have them
     integer_settings: Sequence[str] = ()  # the tuned arguments that must stay positive integers
     score: Callable[[Row], float] = model_quality  # tuning maximises this
@@ -108,9 +107,6 @@ class Benchmark:
         cell_cases = [self.case(line, column) for line in self.lines for column in self.columns]
         return [case for n, case in enumerate(cell_cases) if case is not None and case not in cell_cases[:n]]
 
-    def case_kind(self, case: Case) -> Kind:
-        return "live" if case.get("method") == self.live_method else self.kind
-
     def reported_rows(self, case: Case | None, stored_rows: Sequence[Row]) -> list[Row]:
         """Return the rows that a cell reports, without the rows that only tuned its learning rate."""
         return [row for row in stored_rows if row.case == case and row.seed in self.seeds]
@@ -126,9 +122,8 @@ class Benchmark:
         gc.collect()  # reference cycles hold whole models
         curve = [(float(f"{x:.5g}"), float(f"{y:.5g}")) for x, y in metrics.pop("curve", ())]
         figures = {name: float(f"{value:.6g}") for name, value in metrics.items()}
-        kind = self.case_kind(case)
         provenance = {"version": gossip.__version__, "rival_revision": rival_revision(case), "machine": rows.machine()}
-        return Row(case=case, tuned=tuned, seed=seed, figures=figures, curve=curve, kind=kind, **provenance)
+        return Row(case=case, tuned=tuned, seed=seed, figures=figures, curve=curve, kind=self.kind, **provenance)
 
     def measure(self, case: Case) -> list[Row]:
         """Tune a case if it has settings to tune, measure all seeds, and return the rows of all these runs."""
@@ -215,7 +210,7 @@ class Benchmark:
         """
         stored_rows = [row for row in rows.read(self.name) if row.case == case]
         reported_runs = self.reported_rows(case, stored_rows)
-        if self.case_kind(case) == "simulated" and len(reported_runs) == len(self.seeds):
+        if self.kind == "simulated" and len(reported_runs) == len(self.seeds):
             first = min(reported_runs, key=lambda row: row.seed)
             rerun = self.run(case, first.seed, first.tuned)
             if rerun.figures == first.figures:

@@ -449,28 +449,6 @@ SPEED = Benchmark(
         "ms per step of 32": Column({"batch": 32}, "ours_ms", ".3g"),
     },
 )
-LARGE = Benchmark(
-    name="large-models",
-    summary="Loss, traffic, memory and CPU time of fine-tuning all weights of a language model.",
-    has_texts=True,
-    module="harness.tasks.large_models",
-    live_method="gossip",
-    heading="method",
-    lines={
-        "before training": {"method": "untrained"},
-        "the first member alone": {"method": "alone", "rate": 1e-4},
-        "gossip": {"method": "gossip", "rate": 2e-4},
-        "local SGD, 4 bits": {"method": "local", "rate": 2e-4, "megabytes": 85},
-        "DiLoCo, 4 bits": {"method": "diloco", "rate": 1e-4, "megabytes": 85},
-        "pooled texts": {"method": "pooled", "rate": 2e-4},
-    },
-    columns={
-        "loss": Column({}, "loss", ".2f"),
-        "MB": Column({"method": "gossip"}, "mb", ".0f"),
-        "peak memory": Column({"method": "gossip"}, "memory", ".2f"),
-        "CPU time": Column({"method": "gossip"}, "cpu", ".2f"),
-    },
-)
 GPU_PACE = Benchmark(
     name="gpu-pace",
     summary="How often two live members average a large model at a GPU's pace, and what that costs their loops.",

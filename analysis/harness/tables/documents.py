@@ -99,10 +99,9 @@ def table(benchmark: Benchmark) -> str:
     ]
     origin = "not measured yet."
     if reported_rows:
-        kinds = _join_words(row.kind for row in reported_rows)
         seeds = ", ".join(map(str, benchmark.seeds))
         machines = _join_words(row.machine for row in reported_rows)
-        origin = f"{kinds}; {_versions(reported_rows)}; seeds {seeds}; {machines}."
+        origin = f"{benchmark.kind}; {_versions(reported_rows)}; seeds {seeds}; {machines}."
     command = f"`python analysis/run.py {benchmark.name}`"
     return f"{markdown_table([benchmark.heading, *benchmark.columns], lines)}\n\n{command}: {origin}"
 

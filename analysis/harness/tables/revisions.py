@@ -25,7 +25,7 @@ REVISIONS = {
     "diloco4": 1,
     "local-sgd4": 1,
     "none": 1,
-    # The tables of recipes, their time, non-IID data, large models and the language model
+    # The tables of recipes, their time, non-IID data and the language model
     "adascale": 1,
     "all-reduce": 1,
     "alone": 1,
@@ -35,7 +35,6 @@ REVISIONS = {
     "pooled": 1,
     "scaffold": 1,
     "sparse": 1,
-    "untrained": 1,
 }
 
 

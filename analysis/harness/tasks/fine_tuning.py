@@ -1,4 +1,4 @@
-"""Defines the texts, models, training loop and single-process baselines of bench/fine_tune.py.
+"""Defines the texts, models and training loop of bench/fine_tune.py and of the table `language-model`.
 
 Each member has a different text.
 """
@@ -15,10 +15,6 @@ from typing import Any, NamedTuple
 import torch
 import transformers
 from peft import LoraConfig, get_peft_model
-
-from harness.rivals import rounds
-from harness.rivals.packing import INT4
-from harness.rivals.task import Vector
 
 TEXT_CHARS = 400_000  # each text is truncated to this length
 HELD_OUT_SEQUENCES = 16  # the number of evaluation sequences per text
@@ -103,12 +99,6 @@ class Learner:
         self.optimizer.step()
         return self.optimizer.param_groups[0]["lr"]
 
-    def read(self) -> Vector:
-        return torch.nn.utils.parameters_to_vector(self.trainable_parameters).detach().numpy()
-
-    def write(self, x: Vector) -> None:
-        torch.nn.utils.vector_to_parameters(torch.tensor(x), self.trainable_parameters)
-
     @torch.no_grad()
     def loss(self) -> float:
         """Return the loss on held-out sequences of all members' texts."""
@@ -139,18 +129,3 @@ class SyntheticLearner(Learner):
 
     def loss(self) -> float:
         return 0.0
-
-
-def train_on_one_machine(task: Task, text_indices: Sequence[int]) -> float:
-    """Train one model on these texts for as many steps as a member makes, and return its loss."""
-    learner = Learner(task, text_indices)
-    for step in range(task.steps):
-        learner.step(step / task.steps)
-    return learner.loss()
-
-
-def train_in_rounds(task: Task, method: str, budget_bytes: float) -> float:
-    """Train with "local" SGD or "diloco" at 4 bits per value and `budget_bytes` per member, and return the loss."""
-    learners = [Learner(task, [number]) for number in range(task.members)]
-    rounds.train(learners, task.steps, budget_bytes, INT4, outer=rounds.OUTER_SETTINGS[method])
-    return learners[0].loss()

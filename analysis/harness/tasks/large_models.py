@@ -1,4 +1,4 @@
-"""Fine-tunes a language model in live members on slow links, and with the rivals: `run.py large-models`.
+"""Fine-tunes a language model in live members on slow links, for bench/fine_tune.py.
 
 Each member is a process with one thread in a network namespace, so this needs root. As a baseline, each member times
 the plain training loop before it joins and after it has left, at a learning rate of 0.
@@ -19,13 +19,7 @@ import gossip.torch
 from gossip.node.observe import read_events
 from harness.live.lab import Lab, function_command
 from harness.live.netlab import machines
-from harness.tasks.fine_tuning import (
-    Learner,
-    SyntheticLearner,
-    Task,
-    train_in_rounds,
-    train_on_one_machine,
-)
+from harness.tasks.fine_tuning import Learner, SyntheticLearner, Task
 from harness.usage import peak_mb
 
 # The number of steps over which the plain loop, without gossip, is timed.
@@ -126,28 +120,3 @@ def run_swarm(task: Task, bandwidth: str) -> list[dict[str, Any]]:
                 return results
             sys.stderr.write(progress.read())
             time.sleep(0.5)
-
-
-def figures(method: str, megabytes: float = 0.0, **fields: Any) -> dict[str, float]:
-    """Measure one run for analysis/run.py. For a swarm, each metric is that of the worst member.
-
-    Args:
-        method: "gossip", "untrained", "alone" (the first member only), "pooled" (one machine with all members' data),
-            "local" (local SGD) or "diloco".
-        megabytes: Each member's traffic budget with "local" and "diloco".
-        **fields: Passed to `Task`.
-    """
-    task = Task(**fields)
-    if method == "gossip":
-        members = run_swarm(task, "10mbit")
-        for metrics in members:
-            metrics |= {"memory": metrics["gb"] / metrics["plain_gb"], "cpu": metrics["cpu_s"] / metrics["plain_cpu_s"]}
-        return {
-            name: max(metrics[name] for metrics in members)
-            for name in ("loss", "mb", "mb_before_end", "memory", "cpu", "end_s")
-        }
-    if method == "untrained":
-        return {"loss": Learner(task, [0]).loss()}
-    if method in ("alone", "pooled"):
-        return {"loss": train_on_one_machine(task, [0] if method == "alone" else range(task.members))}
-    return {"loss": train_in_rounds(task, method, 1e6 * megabytes)}
