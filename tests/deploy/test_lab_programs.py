@@ -45,7 +45,7 @@ def finish_and_collect(lab: Laboratory, members: int) -> None:
     from safetensors.numpy import load_file
 
     (lab.folder / "hurry").touch()
-    assert f"0 of {members} nodes running, 100% of the steps" in lab.swarm("status", "--watch")
+    assert f"0 of {members} nodes running, the run has ended" in lab.swarm("status", "--watch")
     assert {node["state"] for node in lab.nodes().values()} == {"finished"}
     assert f"the same on {'both' if members == 2 else f'all {members}'} members" in lab.swarm("collect", "results")
     results = lab.working_folder / "results"

@@ -28,8 +28,8 @@ from gossip.util.units import format_bytes
 RUN_FOLDER = "gossip-run"  # beside a member's fetched files: its events, and its final model
 NAMES_SHOWN = 5
 NO_FINAL_WEIGHTS = (
-    "there are no final weights yet, so the swarm's model is not among these files, and down --purge would delete it. "
-    "To end a running swarm now and get its model, run gossip deploy stop, and collect again"
+    "there are no final weights yet: these files hold only what the program has saved itself, and down --purge would "
+    "delete the swarm's model. To end a running swarm now and get its model, run gossip deploy stop, and collect again"
 )
 TENSOR_ENTRY = re.compile(r".*/data/[0-9]+|.*\.npy")
 

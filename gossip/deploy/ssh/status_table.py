@@ -34,7 +34,9 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
     swarm, running = report["swarm"], sum(bool(node["pid"]) for node in nodes)
     is_program = operations.deployment.program is not None
     summary = f"{running} of {format_count(len(operations.deployment.nodes), 'node')} running"
-    if not swarm.get("samples_total") and swarm["progress"] is not None:
+    if is_program and not running and swarm["progress"] == 1:  # also after gossip deploy stop, with fewer steps
+        summary += ", the run has ended"
+    elif not swarm.get("samples_total") and swarm["progress"] is not None:
         summary += f", {swarm['progress']:.0%} of the {swarm['unit']}"
     summary = "\n  ".join([summary, *summary_lines(swarm)])
     if nodes and not running and any(host.rental and host.label not in operations.absent for host in hosts):
