@@ -14,9 +14,10 @@ from tests.torch.small_loop import X, join, network  # noqa: E402
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 
 
+@pytest.mark.posix("fork")
 def test_loader_workers_keep_neither_lock_nor_port(tmp_path: Path) -> None:
     """Forked workers must not keep the run folder's lock or the listening port, or the member could not rejoin."""
-    loader = torch.utils.data.DataLoader(X, 8, num_workers=1, persistent_workers=True)
+    loader = torch.utils.data.DataLoader(X, 8, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
     with join(network(), tmp_path / "a") as first:
         port = first.saved().port
         list(loader)
