@@ -296,8 +296,8 @@ def test_table_without_rows_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("python", "arguments", "is_refused"),
     [
-        ("3.14.2", "--only off=turns", True),
-        ("3.14.8", "--only off=turns", False),
+        ("3.14.2", "--only method=gossip", True),
+        ("3.14.8", "--only method=gossip", False),
         ("3.14.2", "", False),
     ],
 )
@@ -311,6 +311,6 @@ def test_rows_with_another_pythons_texts_are_not_mixed_with_stored_ones(
 
     monkeypatch.setattr(run, "measure", measure)
     monkeypatch.setattr("platform.python_version", lambda: python)
-    monkeypatch.setattr(sys, "argv", ["run.py", "slow-link-ablation", "--again", *arguments.split()])
+    monkeypatch.setattr(sys, "argv", ["run.py", "language-model", "--again", *arguments.split()])
     with pytest.raises(GossipError if is_refused else InterruptedError):
         run.main()

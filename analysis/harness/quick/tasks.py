@@ -35,9 +35,9 @@ def small_resnet(seed: int, rule: Rule, split: str) -> Figures:
 
 
 def transformer(seed: int, rule: Rule, split: str, bits: float) -> Figures:
-    from harness.tasks.bandwidth import text
+    from harness.tasks import four_texts
 
-    return text.simulate_swarm(text.Setting(split, 1200, 3e-3, seed, bits), rule)
+    return four_texts.simulate_swarm(four_texts.Setting(split, 1200, 3e-3, seed, bits), rule)
 
 
 def gan(seed: int, rule: Rule) -> Figures:

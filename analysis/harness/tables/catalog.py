@@ -329,41 +329,6 @@ RULE = Benchmark(
         )
     },
 )
-SLOW_LINK_RULE = Benchmark(
-    name="slow-link-ablation",
-    summary="What each part of the update rule contributes on a slow link.",
-    has_texts=True,
-    module="harness.tasks.bandwidth.ablation",
-    heading="switched off",
-    lines={
-        off: {"off": off}
-        for off in (
-            "nothing",
-            "budget",
-            "compact-offers",
-            "outer-momentum",
-            "its-schedule",
-            "second-moments",
-            "turns",
-            "gradient-size",
-        )
-    },
-    columns={
-        "loss": Column({"split": "non-iid"}, "loss", ".3f"),
-        "MB": Column({"split": "non-iid"}, "MB", ".2f", False),
-    },
-)
-DEFENCE = Benchmark(
-    name="defence-ablation",
-    summary="What the main heuristics of the defence contribute.",
-    module="harness.tasks.defence_ablation",
-    heading="switched off",
-    lines={off: {"off": off} for off in ("nothing", "defence", "long-updates", "steady-harm", "persistence")},
-    columns={
-        title: Column({"scenario": scenario}, accuracy_change, "+z.1f")
-        for title, scenario in (("nobody bad", "non-iid"), ("`labels`", "labels"), ("`dissensus`, IID", "dissensus"))
-    },
-)
 ATTACKED = Benchmark(
     name="attacks",
     summary="The accuracy of honest members under each attack.",

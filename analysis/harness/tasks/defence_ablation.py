@@ -1,4 +1,4 @@
-"""Lists the defence's heuristics, and simulates attacks with one of them off: `run.py defence-ablation`."""
+"""Lists the defence's heuristics, and simulates attacks with one of them off, for bench/ablation.py."""
 
 from __future__ import annotations
 
@@ -90,11 +90,3 @@ def simulate_run(run: Run) -> dict[str, float]:
     overrides = {name: tuple(v) if isinstance(v, list) else v for name, v in json.loads(run.overrides).items()}
     tuning = with_overrides(DEFAULT_TUNING, overrides)
     return simulate_attack(replace(SCENARIOS[run.scenario], steps=run.steps, model=run.model, tuning=tuning), run.seed)
-
-
-def figures(seed: int, off: str, scenario: str) -> dict[str, float]:
-    """Measure one run for analysis/run.py. `off` names the heuristic to switch off, or is "nothing"."""
-    overrides = {} if off == "nothing" else HEURISTICS[off].off
-    return {
-        "accuracy": 100 * simulate_run(Run(json.dumps(overrides), scenario, seed, 400, "mnist-mlp"))["accuracy_mean"]
-    }
