@@ -262,7 +262,6 @@ def laboratory(
     without_key: tuple[int, ...] = (),
     small_disks: tuple[int, ...] = (),
     spare: int = 0,
-    shares_kernels: bool = True,
 ) -> Iterator[Laboratory]:
     """Run a laboratory while the context lasts. Skips the test if sshd is not installed.
 
@@ -272,7 +271,6 @@ def laboratory(
         without_key: The hosts that do not accept the user's key.
         small_disks: The hosts whose home folder holds only 10 MB: enough for the wheel, but not for an environment.
         spare: The number of extra machines, on which nothing runs.
-        shares_kernels: Whether the hosts get this checkout's compiled kernels, which saves time.
     """
     if SSHD is None or shutil.which("ssh") is None:
         pytest.skip("needs sshd and ssh (openssh-server, openssh-client)")
@@ -284,8 +282,6 @@ def laboratory(
         other_key = make_key(folder / "other_key")
         lab = Laboratory(user, [], folder, key)
         kernels = folder / "kernels"
-        if not shares_kernels:
-            lab.variables = lab.variables.removeprefix(f"NUMBA_CACHE_DIR={kernels} ")
         # Skip cache files that a concurrent test is still writing.
         half_written = shutil.ignore_patterns("*.tmp.*", "*.pyc.*")
         for sources in (CHECKOUT / "gossip/kernels", CHECKOUT / "gossip/builtin/kernels"):
