@@ -19,15 +19,13 @@ from tests.released.deployed_program import MEMBER_FOLDER, NAME, STEPS, VARIABLE
 from tests.released.readers import board_client, gossip, output, read_json
 from tests.released.waiting import TIMEOUT_S, wait_until
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.xdist_group("released"),
-    pytest.mark.usefixtures("files"),
-    pytest.mark.parametrize("release", ["6c86a28d"]),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released"), pytest.mark.usefixtures("files")]
+FIRST_RELEASE = pytest.mark.parametrize("release", ["6c86a28d"])
+ALL_RELEASES = pytest.mark.parametrize("release", ["6c86a28d", "95fbc62b"])
 
 
 @pytest.mark.linux("a host for gossip deploy")
+@FIRST_RELEASE
 def test_deployed_program_continues_from_the_model_that_down_saved() -> None:
     """The member trained alone, so repeating its steps gives the saved model."""
     path = MEMBER_FOLDER / "run/member.json"
@@ -46,6 +44,7 @@ def test_deployed_program_continues_from_the_model_that_down_saved() -> None:
 
 
 @pytest.mark.parametrize("folder", [f"{MEMBER_FOLDER}/run", "scaled/first/run"], ids=["numpy", "torch"])
+@FIRST_RELEASE
 def test_stopped_run_of_a_program_is_shown_without_the_defaults_of_an_experiment(folder: str) -> None:
     """The release described a program's run as an experiment on glyphs, with a learning rate of 0.1."""
     pytest.importorskip("starlette")
@@ -63,6 +62,7 @@ def test_stopped_run_of_a_program_is_shown_without_the_defaults_of_an_experiment
 
 
 @pytest.mark.usefixtures("long_loop_timeouts")
+@ALL_RELEASES
 def test_stopped_program_continues_its_swarm_and_admits_a_newcomer() -> None:
     """The swarm keeps the description that the release gave it, and a newcomer takes that over."""
     folder = MEMBER_FOLDER / "run"
@@ -82,6 +82,7 @@ def test_stopped_program_continues_its_swarm_and_admits_a_newcomer() -> None:
 
 
 @pytest.mark.usefixtures("local_ssh")
+@ALL_RELEASES
 def test_stored_program_is_inspected_collected_and_removed() -> None:
     status = gossip("deploy", "status", "--name", NAME)
     assert_keys("deploy-status", status)
@@ -93,6 +94,7 @@ def test_stored_program_is_inspected_collected_and_removed() -> None:
     assert not MEMBER_FOLDER.exists()
 
 
+@ALL_RELEASES
 def test_finished_run_of_a_secret_is_not_started_again() -> None:
     """The command does not exist, because `gossip run` would replace this process by it."""
     result = CliRunner().invoke(cli, ["run", "--secret", "swarm.secret", "--", "no-such-command"])

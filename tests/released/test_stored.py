@@ -19,7 +19,7 @@ from tests.released import readers
 from tests.released.archives import LOCAL_ADDRESS, RELEASES, contents, recorded_answers, unpacked, working_in
 from tests.released.comparing import changed_values
 
-BYTES_MAX = 3_400_000
+BYTES_MAX = 3_500_000
 PACKAGE_BY_READER = {
     "saved_loop": "torch",
     "weighted_loop": "torch",

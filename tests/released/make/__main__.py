@@ -2,8 +2,8 @@
 
 It writes the files of `files.py`, and records the answers that this version reads from them (see `readers.py`). Both
 are named after the current commit. Beforehand, add the release's new formats to `files.py`. Afterwards, add the commit
-to `archives.RELEASES`, and its new commands, keys and events to `interface/`.
-It needs the packages of `make install-tests`.
+to `archives.RELEASES`, and to the tests that resume runs. `interface/` holds what programs may rely on, so extend it
+only together with that promise. It needs the packages of `make install-tests`.
 
 Stored files are never made again. The code that made one is in the git history of this folder.
 """
