@@ -214,9 +214,8 @@ print_results(by_size)
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** at equal bytes, small and frequent exchanges beat large and rare ones. With an exchange every 8 or 32
-# steps, a quarter of the model does as well as the whole model, for less than half the bytes. The whole model is better
-# only at 128 steps, where both results are poor.
+# **What to see:** at equal bytes, small and frequent exchanges beat large and rare ones. At each interval, a quarter of
+# the model does about as well as the whole model or better, for a third to two thirds of the bytes.
 #
 # None of these settings matches the automatic run at 10 mbit/s above, which is six points ahead of the best.
 
@@ -260,11 +259,12 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** the link limits all four runs to about the same bytes, so cheaper offers mean more averaging. Those
-# of 3 and 4 bits end within about a point of each other, and 8 bits are four points behind. The bits per parameter in
+# of 3 and 4 bits end within 2.5 points of each other, and 8 bits are four to six behind. The bits per parameter in
 # the table include offers, answers, headers and low-rank projections; sending float32 both ways would take 64.
 #
-# lz4 saves about a tenth of the traffic, except in the compact form. There it saves only about 2 %, because the answers
-# already have a Huffman code. The next table shows which parts of the messages lz4 shrinks in the plain 4-bit run.
+# lz4 saves about a tenth of the traffic. Compact answers already have a Huffman code, so it saves less in that run,
+# whose nodes change to the compact form once they find their link full. The next table shows which parts of the
+# messages lz4 shrinks in the plain 4-bit run.
 
 # %%
 print(traffic.compression_table(by_width["4 bits, plain"]))
@@ -304,8 +304,8 @@ print(text_table(("upload cap", "seconds", "speed-up", "MB sent by each node"), 
 
 # %% [markdown]
 # **What to see:** at 0.3 mbit/s, four nodes are only a little faster than one. At 3 mbit/s they are over twice as fast.
-# A cap of 10 mbit/s triples the bytes again, and is slower: exchanges take CPU time, and beyond some point they save
-# too few steps to pay for it. These nodes are equally fast, unlike those in [Scaling and
+# A cap of 10 mbit/s nearly triples the bytes again, and is slower: exchanges take CPU time, and beyond some point they
+# save too few steps to pay for it. These nodes are equally fast, unlike those in [Scaling and
 # speed-up](02_scaling_and_speedup.ipynb).
 
 # %% [markdown]

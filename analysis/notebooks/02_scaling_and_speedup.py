@@ -48,11 +48,11 @@ display(speedup.figure(scaling))
 
 # %% [markdown]
 # **What to see:** on the left, a single node's time grows in proportion to the data. If each part of the data comes
-# with a node of its own, the time grows more slowly. The other two panels show that two nodes are no faster than one
-# here, and that eight are just over twice as fast. The green lines fit Amdahl's and Gustafson's laws, in which `s` is
-# the share of the time that more nodes cannot shorten.
+# with a node of its own, the time grows more slowly. The other two panels show that two nodes are hardly faster than
+# one here, and that eight are nearly three times as fast. The green lines fit Amdahl's and Gustafson's laws, in which
+# `s` is the share of the time that more nodes cannot shorten.
 #
-# The column `samples` shows the main reason: eight nodes together need nearly three times as many samples as one.
+# The column `samples` shows the main reason: eight nodes together need over twice as many samples as one.
 # Eight steps that are taken at the same time and averaged make less progress than eight steps in a row. Exchanges also
 # take CPU time. With IID data, [a cap on the upload](01_bandwidth_versus_convergence.ipynb) can save part of that.
 
@@ -84,7 +84,7 @@ panel.set(ylabel="test accuracy, %", ylim=(0, 108))
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** a node with an eighth of the data ends about four points below a node with all of it, and each
+# **What to see:** a node with an eighth of the data ends about five points below a node with all of it, and each
 # doubling of the data gains less than the one before. A swarm of eight such nodes closes that gap, although
 # each of them takes fewer than half as many steps. Here every part is a random sample of the data. Members who hold
 # different classes gain far more, as [Bandwidth versus convergence](01_bandwidth_versus_convergence.ipynb) shows.

@@ -80,7 +80,7 @@ pyplot.show()
 # %% [markdown]
 # **What to see:** solid lines show the mean of the nodes and dashed lines the worst node; the calm run is grey. No
 # fault stops the swarm, and none costs more than two points. In the end all nodes hold the same model, so the worst one
-# is as good as the mean. Lost messages lengthen the final averaging by about twelve seconds. Crashes come at random
+# is as good as the mean. Lost messages lengthen the final averaging by about six seconds. Crashes come at random
 # times, and this short run happens to have only one. While the network is cut in two (shaded), the swarm falls behind,
 # and then it catches up.
 
@@ -106,5 +106,5 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** an exchange needs two messages, so the share of failed exchanges is higher than that of lost
-# messages. With 40 % of the messages lost, three exchanges in five fail, and the result is three points below the
-# calm run's. With 60 % lost, four in five fail, and it is ten points below.
+# messages. With 40 % of the messages lost, two exchanges in three fail, and the result is five points below the
+# calm run's. With 60 % lost, six in seven fail, and it is twelve points below.
