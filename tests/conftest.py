@@ -18,6 +18,7 @@ from fork_server import ForkServer
 from patience import PATIENT, be_patient
 
 from gossip.platforms import IS_WINDOWS
+from gossip.util.garbage import collector_paused
 from harness.live.processes import ONE_THREAD
 
 # The slowest tests start first, in this order, so that parallel workers finish at about the same time.
@@ -90,12 +91,11 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Exempt collected tests and imported libraries from garbage collection, since they live until the end."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.freeze()
-        gc.enable()
+    with collector_paused():
+        try:
+            return (yield)
+        finally:
+            gc.freeze()
 
 
 @pytest.fixture(scope="session")

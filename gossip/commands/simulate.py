@@ -14,7 +14,7 @@ import click
 
 from gossip.commands import data, experiments, options
 from gossip.commands.options import PATH, bytes_per_s, flag, fraction, is_given, option, seconds
-from gossip.commands.output import print_json, wants_json
+from gossip.commands.output import print_json, progress, wants_json
 from gossip.errors import SpecError
 
 if TYPE_CHECKING:
@@ -219,24 +219,26 @@ def _run_seeds[Report](run: Callable[[int], Report], first_seed: int, count: int
     """
     from multiprocessing import get_context
 
-    from rich.progress import track
-
     from gossip.builtin.training.warmup import warm_up
     from gossip.platforms.limits import available_cores
     from gossip.sim.trial import TrialFailed
 
     warm_up()  # compile the Numba kernels once here, instead of in every process of the pool
     signal.signal(signal.SIGINT, signal.default_int_handler)  # raises KeyboardInterrupt, which ends the pool as well
+    reports = []
     try:
-        with get_context("spawn").Pool(available_cores()) as pool:
-            report_stream = pool.imap(run, range(first_seed, first_seed + count), chunksize=4)
-            return list(track(report_stream, "trials", total=count, transient=True, disable=not sys.stdout.isatty()))
+        with get_context("spawn").Pool(available_cores()) as pool, progress("trials") as show_progress:
+            show_progress(0, count)
+            for report in pool.imap(run, range(first_seed, first_seed + count)):
+                reports.append(report)
+                show_progress(len(reports), count)
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     except TrialFailed as failure:
         click.echo(str(failure), err=True)
         print_json({"error": str(failure).splitlines()[0]})
         sys.exit(1)
+    return reports
 
 
 def _run_nights(first_seed: int, count: int) -> None:

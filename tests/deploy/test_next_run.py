@@ -110,6 +110,7 @@ def test_collect_says_that_it_has_not_fetched_the_model_of_an_unfinished_run(ren
     (node / "work/notes.txt").write_text("epoch 1")
     output = renter.user.invoke("collect", "results").output
     assert "notes.txt" in output and "no final weights yet" in output and "gossip deploy stop" in output
+    assert "only what the program has saved itself" in " ".join(output.split())
 
 
 def installed(root: Path, name: str, more_files: dict[str, str]) -> Home:

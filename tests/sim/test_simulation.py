@@ -152,6 +152,8 @@ def test_error_for_too_many_nodes_says_how_many_fit_in_memory(
 
 
 @pytest.mark.slow
-def test_simulate_without_spec_runs_a_random_fault_test() -> None:
+def test_simulate_without_spec_runs_a_random_fault_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.commands.output.LINE_EVERY_S", 0.0)
     outcome = CliRunner().invoke(cli, ["simulate", "--seed", "7"])
-    assert outcome.exit_code == 0 and outcome.output.startswith("1 trial passed")
+    assert outcome.exit_code == 0 and outcome.stdout.startswith("1 trial passed")
+    assert "trials: 1 of 1" in outcome.stderr, "progress shows without a terminal too"
