@@ -12,7 +12,7 @@ from pathlib import Path
 from gossip.errors import GossipError
 from harness.cli import log_progress
 
-REQUIREMENTS = {"hivemind": "hivemind==1.1.12", "flower": "flwr==1.42.0"}
+REQUIREMENTS = {"hivemind": "hivemind==1.1.12", "flower": "flwr==1.47.0"}
 
 
 def python_for(method: str) -> Path:

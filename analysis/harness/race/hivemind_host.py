@@ -6,14 +6,21 @@ Its uniform 8-bit compression is not used, because it clips the largest weights 
 
 from __future__ import annotations
 
+import multiprocessing
 import time
+from unittest import mock
 
-import hivemind
-from hivemind.compression import Float16Compression
-from hivemind.optim.progress_tracker import ProgressTracker
+import torch
 
 from harness.race.host import BATCH, HOSTS, NEWCOMER, Settings, wait_for_message, write_message
 from harness.race.learner import Learner
+
+multiprocessing.set_start_method("fork")  # hivemind was written for this, Python's default until 3.14
+# hivemind decorates two functions with TorchScript, which PyTorch no longer has. The race calls neither.
+with mock.patch.object(torch.jit, "script", lambda function: function, create=True):
+    import hivemind
+    from hivemind.compression import Float16Compression
+    from hivemind.optim.progress_tracker import ProgressTracker
 
 REPORT_EVERY_S = 0.5
 # hivemind divides the averaging among the hosts in parts. With its default of 512 kB, one host would get nearly the
