@@ -25,8 +25,8 @@
 # ![Seconds against megabytes, for gossip under upload caps and for four other tools](../results/upload-caps.png)
 #
 # **What to see:** lower is sooner, and further left is cheaper. Dots are medians of three runs, and vertical lines
-# their ranges. With IID data (left), a cap is free down to 0.8 mbit/s, where it saves seven eighths of the bytes. With
-# non-IID data (right), each lower cap costs time, and below 0.8 mbit/s it saves few bytes or none. So cap freely if the
+# their ranges. With IID data (left), a cap of 0.8 mbit/s costs little time, and saves three quarters of the bytes. With
+# non-IID data (right), each lower cap costs time, and below 0.8 mbit/s it saves few bytes. So cap freely if the
 # members' data are alike. If they differ, choose the highest cap that you can afford.
 #
 # ## The examples
