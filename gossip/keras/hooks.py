@@ -27,7 +27,7 @@ from gossip.keras.streams import divide_inputs
 from gossip.keras.swarm import Swarm
 from gossip.loop.callbacks.decisions import Decisions, replaced
 from gossip.loop.callbacks.swarm_handle import SwarmHandle, announce
-from gossip.loop.checks.loop_watch import LoopWatch
+from gossip.loop.checks.loop_watch import LoopWatch, wait_for_ended_loops
 from gossip.loop.launch import environment
 
 IDLE_SHARE_MAX = 0.1  # warn if a member makes no steps for more than this share of the run
@@ -80,6 +80,7 @@ class GossipCallback(keras.callbacks.Callback):
         # Ctrl-C or an error ends `fit` without a call of its callbacks.
         if (interrupted := _fits.get(id(model))) is not None:
             interrupted.leave(KeyboardInterrupt)
+        wait_for_ended_loops()
         call = FitCall.find()
         if sum(isinstance(other, GossipCallback) for other in call.callbacks) > 1:
             raise SpecError("fit() got several of gossip's callbacks: expected one")

@@ -355,9 +355,6 @@ def test_interrupted_fit_leaves_the_swarm_and_can_go_on(tmp_path: Path, is_resta
     with pytest.raises(KeyboardInterrupt):
         fit(model, pause, first, *backup(), callbacks.LambdaCallback(on_epoch_end=interrupt))
     if is_restarted:
-        while first.swarm.saved_on_exit is None or first.swarm.saved() is not None:
-            time.sleep(0.05)
-        first._fit.leave()  # waits until the member has left
         model = keras_model(initial_weight(), keras.optimizers.Adam(0.03))
     fit(model, again, *backup())
     assert again.swarm.key == first.swarm.key and int(model.optimizer.iterations.numpy()) == 40

@@ -247,7 +247,8 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def test_interrupted_trainer_leaves_swarm_and_can_restart(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_made_anew", [False, True])
+def test_interrupted_trainer_leaves_swarm_and_can_restart(tmp_path: Path, is_made_anew: bool) -> None:
     """Trainer does not report Ctrl-C to its callbacks, but a notebook cell must be able to run again."""
     transformers = pytest.importorskip("transformers")
 
@@ -268,8 +269,13 @@ def test_interrupted_trainer_leaves_swarm_and_can_restart(tmp_path: Path) -> Non
     trainer = transformers.Trainer(Sum(), arguments, train_dataset=data, callbacks=[callback, StopButton()])
     with pytest.raises(KeyboardInterrupt):
         trainer.train()
-    wait_until(lambda: callback.swarm is None)
+    if is_made_anew:
+        callback = hooks.trainer_callback(listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
+        trainer = transformers.Trainer(Sum(), arguments, train_dataset=data, callbacks=[callback])
+    else:
+        wait_until(lambda: callback.swarm is None)
     trainer.train()
+    assert not (tmp_path / "run" / "earlier-1").exists()
     assert callback.swarm is None and trainer.state.global_step >= 10
 
 

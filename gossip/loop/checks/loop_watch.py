@@ -14,26 +14,39 @@ from types import FrameType
 POLL_EVERY_S = 1.0
 
 
-class LoopWatch:
-    """Calls `on_end` from a background thread once a running function has returned, unless `stop` was called."""
+class LoopWatch(threading.Thread):
+    """A thread that calls `on_end` once a running function has returned, unless `stop` was called."""
 
     def __init__(self, frame: FrameType, on_end: Callable[[], None]) -> None:
         """Start watching `frame`, which must be on the calling thread's stack."""
+        super().__init__(target=self._watch, args=(on_end,), name="gossip-watch", daemon=True)
+        self._frame: FrameType | None = frame
+        self._loop_thread = threading.get_ident()
         self._stopped = threading.Event()
-        arguments = (frame, threading.get_ident(), on_end)
-        threading.Thread(target=self._watch, args=arguments, name="gossip-watch", daemon=True).start()
+        self.start()
 
     def stop(self) -> None:
         self._stopped.set()
 
-    def _watch(self, frame: FrameType, thread: int, on_end: Callable[[], None]) -> None:
+    def has_loop_ended(self) -> bool:
+        current = sys._current_frames().get(self._loop_thread)
+        while current is not None and current is not self._frame:
+            current = current.f_back
+        return current is None
+
+    def _watch(self, on_end: Callable[[], None]) -> None:
         while not self._stopped.wait(POLL_EVERY_S):
-            current = sys._current_frames().get(thread)
-            while current is not None and current is not frame:
-                current = current.f_back
-            if current is None:
+            if self.has_loop_ended():
                 on_end()
-                return
+                break
+        self._frame = None  # a frame keeps its function's variables alive
+
+
+def wait_for_ended_loops() -> None:
+    """Wait until the members of all loops that have ended have left, so that a new loop can continue their runs."""
+    for thread in threading.enumerate():
+        if isinstance(thread, LoopWatch) and thread.has_loop_ended():
+            thread.join()
 
 
 def caller_outside(module: str) -> FrameType:

@@ -18,7 +18,7 @@ from transformers import TrainerCallback
 from gossip.errors import SpecError
 from gossip.loop.callbacks.decisions import Decisions
 from gossip.loop.callbacks.swarm_handle import announce
-from gossip.loop.checks.loop_watch import LoopWatch, caller_outside
+from gossip.loop.checks.loop_watch import LoopWatch, caller_outside, wait_for_ended_loops
 from gossip.torch.decisions import add_scheduler, samples_in
 from gossip.torch.joining import DistributedModel, join
 from gossip.torch.optim.schedules import advance_schedule
@@ -61,6 +61,7 @@ class GossipCallback(TrainerCallback):
             self._continue_with_smaller_batch(self.swarm, batch, loop_frame, state, kwargs)
             return
         self._leave(KeyboardInterrupt)  # in case the previous run ended without calling its callbacks
+        wait_for_ended_loops()
         ticket, has_own_data, wishes = self._ticket, self._has_own_data, self._wishes
         if getattr(args, "deepspeed", None) or getattr(args, "deepspeed_plugin", None):  # from `accelerate launch`
             raise SpecError("DeepSpeed splits a model across processes, but a swarm's member needs the whole model")
