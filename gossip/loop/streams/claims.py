@@ -80,13 +80,14 @@ class Claims:
         self._position = own.current[0]
         self._signatures = {own.signature} - {b""}  # that others have found in our lane, or we before a restart
         self._has_begun = own.lane != NO_LANE
+        self._pass_items = 0  # of the last pass that was seen to its end
 
     def take(self, peers: Sequence[Record], block_items: int) -> Turn | PassEnd:
         """Return the next turn, given the peers' latest records and the number of items for a new block."""
         own = self.own
         peers = self._comparable(peers)
         newest = max((peer.pass_number for peer in peers), default=0)
-        if not self._has_begun and newest > own.pass_number:
+        if own.lane == NO_LANE and newest > own.pass_number:  # a pass that we have not entered would seem empty
             self.begin_pass(newest)
         self._has_begun = True
         peers = [peer for peer in peers if peer.pass_number == own.pass_number]
@@ -101,9 +102,7 @@ class Claims:
             own.current, own.reserved = own.reserved, EMPTY
             if own.current == EMPTY and not is_open:
                 if newest > own.pass_number or not self._enter_lane(peers):
-                    end = PassEnd(sum(own.frontiers) // own.batch)
-                    self.begin_pass(max(newest, own.pass_number + 1))
-                    return end
+                    return self._end_pass(max(newest, own.pass_number + 1))
                 is_open = True
             own.current = self._claim(block_items) if own.current == EMPTY else own.current
             own.since = own.since if own.current[0] == self._position else own.current[0]
@@ -136,6 +135,15 @@ class Claims:
         own.pass_number, own.frontiers, own.finished = number, [0] * (lanes or len(own.frontiers)), 0
         own.lane, own.current, own.reserved, own.signature = NO_LANE, EMPTY, EMPTY, b""
         self._signatures.clear()
+
+    def _end_pass(self, next_number: int) -> PassEnd:
+        """Begin another pass. Of one that the others have left, we may know only the beginning."""
+        own = self.own
+        items = sum(own.frontiers) // own.batch
+        if all(map(self._is_finished, range(len(own.frontiers)))):
+            self._pass_items = items
+        self.begin_pass(next_number)
+        return PassEnd(max(items, self._pass_items))
 
     def _comparable(self, peers: Sequence[Record]) -> list[Record]:
         """Return the peers whose positions mean the same as ours, after adopting the swarm's number of lanes."""

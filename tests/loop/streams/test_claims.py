@@ -81,3 +81,21 @@ def test_members_read_lanes_of_their_own() -> None:
 def test_a_newcomer_adopts_the_swarms_pass_and_lanes_whatever_its_batch() -> None:
     peer = Record(7, 4, [42, 8], pass_number=3, finished=0b10, lane=0)
     assert Claims(Record(1, 8, [0] * 4), lanes_max=8).take([peer], 1) == (3, 0, 2, 6)
+
+
+def after_a_pass_of_four() -> Claims:
+    claims = Claims(Record(1, 1, [0]))
+    claims.take([], 1)
+    claims.on_lane_end(4)
+    assert claims.take([], 1) == PassEnd(4)
+    return claims
+
+
+def test_a_pass_that_the_others_make_between_two_epochs_does_not_seem_empty() -> None:
+    assert after_a_pass_of_four().take([Record(2, 1, [2], pass_number=2, lane=0)], 1) == (2, 0, 1, 2)
+
+
+def test_a_pass_that_the_others_have_left_keeps_its_length() -> None:
+    claims, ahead = after_a_pass_of_four(), [Record(2, 1, [2], pass_number=2, lane=0)]
+    claims.take([], 1)
+    assert [claims.take(ahead, 1) for _ in range(2)] == [(1, 0, 1, 1), PassEnd(4)]
