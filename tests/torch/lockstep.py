@@ -18,6 +18,11 @@ ROUND = 16  # the steps between two waits
 OVERSHOOT_MAX = 2 * ROUND  # the most steps that a member makes after the run's last one
 
 
+def is_shared_run(steps: int, planned: int) -> bool:
+    """Return whether two members' steps make one run. Progress counts a round trip's work ahead, so a few may lack."""
+    return planned - ROUND <= steps <= planned + 2 * OVERSHOOT_MAX
+
+
 def wait_until(condition: Callable[[], Any]) -> None:
     deadline = time.perf_counter() + TIMEOUT_S
     while not condition():

@@ -17,7 +17,7 @@ from gossip.errors import GossipError  # noqa: E402
 from gossip.torch import hooks, join  # noqa: E402
 from gossip.torch.optim.schedules import advance_schedule  # noqa: E402
 from tests.torch.fork_server import CHECKOUT, ForkServer, Process  # noqa: E402
-from tests.torch.lockstep import OVERSHOOT_MAX, count_steps, keep_pace, no_peer, wait_until  # noqa: E402
+from tests.torch.lockstep import OVERSHOOT_MAX, count_steps, is_shared_run, keep_pace, no_peer, wait_until  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient")]
 X = torch.rand(256, 4, generator=torch.Generator().manual_seed(1))
@@ -197,7 +197,7 @@ def test_two_trainers_share_the_work(forks: ForkServer, tmp_path: Path) -> None:
     second_seen, second_rates, second_weights, _, second_steps = other.read_json()
     assert not set(first_pass(second_seen)[8:]) & set(first_pass(seen)[170:]), "each has its own part"
     assert rates[-1] < 0.05 * rates[0] and second_rates[-1] < 0.05 * rates[0], "the schedule ends with the run"
-    assert 128 <= steps + second_steps <= 128 + 2 * OVERSHOOT_MAX, "without sharing the work, they would make 256 steps"
+    assert is_shared_run(steps + second_steps, 128), "without sharing the work, they would make 256 steps"
     assert weights == pytest.approx(second_weights, abs=0.01), "they end with the members' mean"
 
 
@@ -239,7 +239,7 @@ def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) ->
     assert not set(seen[16:48]) & set(second_seen[16:48]), "the ranks split the member's shard"
     assert not set(first_pass(peer_seen)[8:]) & set(first_pass(seen)[80:]), "the members split the data"
     assert weights == pytest.approx(peer_weights, abs=0.01)
-    assert 160 <= steps + peer_steps <= 160 + 2 * OVERSHOOT_MAX, "one step of both ranks counts once; 160 are planned"
+    assert is_shared_run(steps + peer_steps, 160), "one step of both ranks counts once; 160 are planned"
 
 
 def free_port() -> int:
@@ -460,7 +460,7 @@ def test_ranks_of_lightning_are_one_member(forks: ForkServer, tmp_path: Path) ->
     assert not set(seen[16:48]) & set(second_seen[16:48]), "the ranks split the member's shard"
     assert not set(first_pass(peer_seen)[16:]) & set(first_pass(seen)[80:]), "the members split the data"
     assert weights == pytest.approx(peer_weights, abs=0.01), "all end with the members' mean"
-    assert 160 <= steps + peer_steps <= 160 + 2 * OVERSHOOT_MAX, "a DDP step counts once"
+    assert is_shared_run(steps + peer_steps, 160), "a DDP step counts once"
     assert max(rate, peer_rate) < 0.003, "the schedule ends with the run"
 
 
