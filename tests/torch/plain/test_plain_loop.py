@@ -34,11 +34,14 @@ from tests.torch.plain.plain_loops import PEAK, STEPS, X, Y  # noqa: E402
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 PROGRAMS = ["by_steps_saving_first", "by_steps_saving_last", "by_epochs", "without_optimizer"]
 
-# The first member prints its ticket after 60 steps, and waits for the second one's first step.
+# The first member prints its ticket after 60 steps, and waits for the second one's first step. The keys are fixed,
+# since they decide the shards: with 3 % of random ones, the second would begin another pass within 35 steps.
 MEMBER = """
 import io, json, os, sys, time
+from gossip.loop import node
 from gossip.torch.swarm_reference import SwarmReference
 from tests.torch.plain import plain_loops
+node._member_keys = lambda *_: node.KeyPair.from_secret(32 * (b"2" if os.environ["GOSSIP_JOIN"] else b"1"))
 sys.stderr, batches, rates = io.StringIO(), [], []
 def observe(rows, rate):
     batches.append(str(rows.tolist())), rates.append(rate), time.sleep(0.02)
