@@ -98,6 +98,13 @@ def pytest_collection() -> Generator[None, object, object]:
             gc.freeze()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _older_objects_frozen() -> None:
+    """Exempt what earlier files have imported, too. With PyTorch or moto, each full collection would take 0.3 s."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="session")
 def forks() -> Iterator[ForkServer | None]:
     """A server that starts `gossip` commands as forks, without their start-up time. Windows has none."""
