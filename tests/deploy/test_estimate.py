@@ -30,6 +30,7 @@ def test_printed_formulas_match_the_estimate() -> None:
     assert f"{result['parameters']:,} parameters" in text[0]
 
 
+@pytest.mark.slow
 def test_traffic_falls_on_iid_data() -> None:
     """On IID data, nodes average less often later in a run. The output must say that traffic will then be lower."""
     iid = plan(load(FOLDER / "two-machines.toml", {"data.partition": "iid"}), nodes=2, seconds=0.2)

@@ -63,6 +63,7 @@ def up_with_other_command(renter: Renter, monkeypatch: pytest.MonkeyPatch) -> An
     return renter.user.invoke("up", *renter.options, "--", "true", "again")
 
 
+@pytest.mark.slow
 def test_no_run_begins_until_all_results_are_here(renter: Renter, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     renter.rent(GOOGLE, GOOGLE)
     assert renter.collected_weights() == "weights aa"
@@ -80,6 +81,7 @@ def test_no_run_begins_until_all_results_are_here(renter: Renter, monkeypatch: p
         assert Path(folder, "n0/gossip-run/final.weights.h5").read_text() == "weights aa"
 
 
+@pytest.mark.slow
 def test_stopped_machine_is_saved_and_replaced(renter: Renter, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     """The replacement must not be given the finished run."""
     renter.rent(AMAZON)
@@ -89,6 +91,7 @@ def test_stopped_machine_is_saved_and_replaced(renter: Renter, monkeypatch: pyte
     assert "run-instances" in renter.commands() and not list(renter.state.backups.glob("*/nodes"))
 
 
+@pytest.mark.slow
 def test_checkpoint_with_more_than_the_weights_is_recognised(renter: Renter) -> None:  # noqa: F811
     renter.rent(GOOGLE, GOOGLE)
     for number, node in enumerate(sorted(renter.disks.glob(".gossip/*/*/nodes/*"))):
@@ -193,6 +196,7 @@ def test_runs_follow_each_other_on_a_real_host(tmp_path: Path) -> None:
         assert wait_for_end("b") == pytest.approx(3, abs=2)
 
 
+@pytest.mark.slow
 def test_status_shows_the_deployment_of_its_folder(renter: Renter) -> None:  # noqa: F811
     """One member trains, and has heard of a guest; the other has logged nothing, so nothing is known of it."""
     renter.rent(GOOGLE, GOOGLE, result={})

@@ -97,6 +97,7 @@ def renter(user: User, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rente
     return Renter(user, tmp_path)
 
 
+@pytest.mark.slow
 @each_cloud
 def test_collect_wakes_a_machine_at_its_new_address_and_stops_it_again(renter: Renter, line: str) -> None:
     renter.rent(line)
@@ -112,6 +113,7 @@ def test_collect_wakes_a_machine_at_its_new_address_and_stops_it_again(renter: R
     assert renter.commands().count(" start") == 1 and renter.machines() == {}
 
 
+@pytest.mark.slow
 def test_watch_saves_the_results_so_that_they_outlive_the_machine(renter: Renter) -> None:
     renter.rent(GOOGLE)
     watched = renter.user.invoke("status", "--watch")
@@ -120,6 +122,7 @@ def test_watch_saves_the_results_so_that_they_outlive_the_machine(renter: Renter
     assert renter.collected_weights() == "weights aa"
 
 
+@pytest.mark.slow
 def test_watch_prints_its_json_after_it_has_saved(renter: Renter) -> None:
     renter.rent(GOOGLE)
     renter.change_machines(is_off=True)
@@ -127,6 +130,7 @@ def test_watch_prints_its_json_after_it_has_saved(renter: Renter) -> None:
     assert renter.state.is_saved(renter.state.load().hosts[0].label)
 
 
+@pytest.mark.slow
 def test_watch_notices_that_the_machine_has_stopped_meanwhile(renter: Renter, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user's laptop has slept through the end of the hours."""
     renter.rent(GOOGLE)
@@ -144,6 +148,7 @@ def test_watch_notices_that_the_machine_has_stopped_meanwhile(renter: Renter, mo
     assert watched.exit_code == 0 and "n0/run/final.weights.h5" in watched.output
 
 
+@pytest.mark.slow
 @each_cloud
 def test_down_deletes_only_the_machines_that_it_has_saved(renter: Renter, line: str) -> None:
     """The firewall and Azure's group must stay too, since the kept machine goes with them."""
@@ -158,6 +163,7 @@ def test_down_deletes_only_the_machines_that_it_has_saved(renter: Renter, line: 
     assert renter.collected_weights("n1") == "weights aa"
 
 
+@pytest.mark.slow
 def test_down_saves_a_stopped_machine_as_soon_as_it_can_be_started(renter: Renter) -> None:
     renter.rent(AMAZON)
     renter.change_machines(is_off=True)
@@ -189,6 +195,7 @@ def test_up_keeps_a_stopped_machine_that_it_cannot_save_unless_it_gets_purge(ren
     assert "vm delete" in renter.commands() and "vm create" in renter.commands()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outcome", ["left", "finished"])
 def test_up_saves_a_stopped_machine_and_replaces_it_unless_the_run_is_over(
     renter: Renter, outcome: str, monkeypatch: pytest.MonkeyPatch
@@ -202,6 +209,7 @@ def test_up_saves_a_stopped_machine_and_replaces_it_unless_the_run_is_over(
     assert ("run-instances" in renter.commands()) == (outcome == "left")
 
 
+@pytest.mark.slow
 def test_backup_counts_as_incomplete_once_a_node_is_started(renter: Renter) -> None:
     renter.rent(GOOGLE, result={"outcome": "left"})
     renter.user.invoke("status", "--watch")
@@ -214,6 +222,7 @@ def test_backup_counts_as_incomplete_once_a_node_is_started(renter: Renter) -> N
     assert renter.user.invoke("down").exit_code == 1 and renter.machines()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [{"outcome": "finished"}, {"outcome": "failed", "reason": "no-common-model"}])
 @pytest.mark.parametrize(("outcome", "state"), [("cut off", "cut off"), ("finished", "own model")])
 def test_member_without_the_common_model_is_named(

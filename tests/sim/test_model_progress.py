@@ -132,6 +132,7 @@ def test_member_that_began_again_downloads_a_model_that_returns_later() -> None:
     assert first.events_named("far_behind") and min(run.fraction("n0"), run.fraction("n1")) > 0.75
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4])
 def test_member_that_has_slept_catches_up_and_takes_nothing_back(count: int) -> None:
     run = Run(count, count * 2_000)

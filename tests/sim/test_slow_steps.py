@@ -127,6 +127,7 @@ def test_short_run_counts_the_work_that_is_done_during_a_first_step(steps_s: tup
     assert steps <= made <= steps + len(steps_s) + 0.5 / min(steps_s)
 
 
+@pytest.mark.slow
 def test_no_work_is_lost_if_a_round_trip_takes_seconds() -> None:
     """A full link delays messages like that. The work under way must not pass for a false claim."""
     run = StepCountRun([0.05] * 4, share=0.25, delay_s=1.5)

@@ -105,6 +105,7 @@ def test_ctrl_c_saves_and_the_continued_run_survives_its_first_member(tmp_path: 
     assert names_in(run.parent) == ["arrays"] and json.loads((run / "run.json").read_text())["result"]["steps"]
 
 
+@pytest.mark.slow
 def test_error_of_another_member_is_shown_with_its_log(tmp_path: Path) -> None:
     """The first member ends only once the console has the second one's error."""
     code = "import os, time; os.environ['GOSSIP_MEMBER_NAME'].endswith('-2') and 1 / 0; time.sleep(120)"
@@ -117,6 +118,7 @@ def test_error_of_another_member_is_shown_with_its_log(tmp_path: Path) -> None:
     assert names_in(tmp_path) == [log.name], "the private files are gone"
 
 
+@pytest.mark.slow
 def test_error_of_all_members_is_shown_once(tmp_path: Path) -> None:
     output = finish(start(tmp_path, "--nodes", 3, "--", sys.executable, "-c", "1 / 0"), 1)
     assert output.count("ZeroDivisionError") == 1
