@@ -6,8 +6,6 @@ Each zip file is checked against the SHA-256 of the one behind the published res
 analysis/README.md says where to download the pictures.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 from collections.abc import Iterator

@@ -18,8 +18,6 @@ An interrupted benchmark continues where it stopped. Live runs need an idle mach
 --stale leaves out the notebooks if NAME or --only is given. `make notebooks` brings them up to date.
 """
 
-from __future__ import annotations
-
 import platform
 import random
 import sys

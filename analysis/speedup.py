@@ -28,8 +28,6 @@ SPEC may also be a run's folder. A run of the built-in trainer stands for its ex
 from its folder, so the script prints the speed-up that the member measured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path

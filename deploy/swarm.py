@@ -3,8 +3,6 @@
 The deployment's state is stored in the checkout, regardless of the working directory.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

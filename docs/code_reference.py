@@ -1,7 +1,5 @@
 """Generates reference pages while the site is built: thresholds from comments, and the API from docstrings."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Iterator

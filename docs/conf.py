@@ -4,8 +4,6 @@ The source folder is the whole checkout, so relative links work alike on the sit
 Sphinx directives: the hooks below add the navigation and the generated reference.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

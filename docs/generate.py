@@ -1,7 +1,5 @@
 """Writes the committed reference pages, of commands and of experiment keys, from the code: `make reference`."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

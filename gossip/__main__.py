@@ -1,7 +1,5 @@
 """Entry point of `gossip` and `python -m gossip`: runs the command line, and prints a GossipError as one line."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -5,8 +5,6 @@ KeyboardInterrupt stops all nodes that were started and propagates to the caller
 a one-sentence message. docs/reference/python.md has examples.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time as clock

@@ -1,7 +1,5 @@
 """The exceptions of this package. Each class says who can solve the problem."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Shared pytest configuration: options, test order, platform skips, Hypothesis settings and fixtures."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

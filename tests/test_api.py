@@ -1,7 +1,5 @@
 """Tests for the Python API, its error messages, and the examples in docs/reference/python.md."""
 
-from __future__ import annotations
-
 import re
 import signal
 from pathlib import Path

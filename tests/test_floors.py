@@ -6,8 +6,6 @@ Another version of Numba has to compile all kernels again. So make check keeps t
 kernels, and make soak tries the oldest one too.
 """
 
-from __future__ import annotations
-
 import http.cookiejar
 import importlib.metadata
 import os

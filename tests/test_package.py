@@ -1,7 +1,5 @@
 """Tests of the installed package: import time, name conflicts with other packages, and built distributions."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

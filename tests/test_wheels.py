@@ -7,8 +7,6 @@ to choose source distributions, as a user's installer would. Only releases up to
 considered, so a new upload cannot change the result.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

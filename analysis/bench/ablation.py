@@ -13,8 +13,6 @@ gossip/sim/tuning.py. With --keep, finished runs are added to that file and are 
 the code. `analysis/run.py rule-ablation` does the same for the update rule.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import sys

@@ -23,8 +23,6 @@ join, in a run of some minutes:
     python analysis/bench/attacks.py --json --attacks none donor --churn 0.3 --step-s 0.5
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator, Sequence
 

@@ -9,8 +9,6 @@ spend on exchanges comes from the node's event log. Needs Linux.
 --dense makes the nodes exchange half of the model, with momentum, after every two steps of 512 samples.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import time

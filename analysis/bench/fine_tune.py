@@ -12,8 +12,6 @@ training loop's own work. Unlike cpu_s / plain_cpu_s, cpu_s / loop_cpu_s is not 
 speed, but it leaves out the cache misses that gossip causes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from harness.cli import ArgumentParser, Option, report, run_script

@@ -23,8 +23,6 @@ Adam, and 9 with SGD. A --line other than unlimited needs Linux and root.
 of the steps' time as gossip did in the row before, or otherwise a tenth.
 """
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterator
 from itertools import product

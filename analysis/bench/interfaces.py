@@ -6,8 +6,6 @@ cost       A member's time for a step and its peak memory, beside the plain loop
            and other classes unless --iid is given. The plain loop also runs beside a second one. Needs Linux.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

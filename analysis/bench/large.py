@@ -19,8 +19,6 @@ Transfer time is what the bytes need at 100 mbit/s. The rate that the nodes choo
 with 32 kB in flight, and uses a quarter of the link in the first minute.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -7,8 +7,6 @@ from 0.82 to 0.89. Needs Linux and root.
     python analysis/bench/live_and_simulated.py [--seconds 90]
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 

@@ -10,8 +10,6 @@
 so `loop` and `keras` sleep until a step has taken STEP_S, as a loop does that waits for its GPU.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

@@ -7,8 +7,6 @@ same loops without gossip and in a swarm. The figures are medians over the round
 member's extra CPU time on all threads, divided by its offers and by the CPU time of a step without gossip.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import statistics

@@ -19,8 +19,6 @@ and as many bytes as gossip sends. The built-in trainer is simulated, and PyTorc
 ms.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import statistics

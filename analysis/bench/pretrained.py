@@ -16,8 +16,6 @@ FOLDER has a subfolder of 30 photos for each class; by default, GOSSIP_DATA/calt
 two parts need an idle machine.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import statistics

@@ -11,8 +11,6 @@ One member on the CPU makes steps that only sleep. Its first regular save is bro
     sigterm_s         from SIGTERM in the middle of a step until the process has saved and ended
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

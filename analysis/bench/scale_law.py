@@ -12,8 +12,6 @@ nodes know each other, and each starts one model exchange per second; a message 
     python analysis/bench/scale_law.py [--nodes 10 100 1000] [--json]
 """
 
-from __future__ import annotations
-
 import json
 import random
 

@@ -10,8 +10,6 @@ network namespaces that use this Python's packages, and begin without compiled k
     alone_s      until the same program makes a step without `deploy`, which is the program's own start
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import subprocess

@@ -7,8 +7,6 @@ a swarm. The PyTorch loop either keeps its core *busy*, or is *paced* and mostly
 are medians over the rounds.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from functools import partial

@@ -12,8 +12,6 @@ and little CPU. The script exits with an error if a figure misses its limit:
                  the peers' steps are still being counted, or more on an overloaded machine
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Iterator

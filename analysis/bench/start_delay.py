@@ -9,8 +9,6 @@ the best of the repeats. On a busy machine, read the CPU seconds.
     added_s, added_cpu_s   how much later that step comes under `gossip run`
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

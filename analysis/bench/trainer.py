@@ -13,8 +13,6 @@ the products of plain convolution, so Winograd's transforms can exceed "peak_gfl
 reaches with data in the L1 cache.
 """
 
-from __future__ import annotations
-
 import itertools
 
 from harness.cli import ArgumentParser, Option, report, run_script, subset_option

@@ -1,7 +1,5 @@
 """Helpers that all scripts share: option parsing, error reporting, a process pool, and printing of results."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Reads the folders of finished training runs."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Lists everything that analysis/ can measure: `python analysis/run.py --list`."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A real node receives made-up statuses, and logs through the product's own code, 
 hours are logged second by second. Earlier ones are logged more sparsely, but still more densely than thinning keeps.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -1,7 +1,5 @@
 """Creates and saves the scripts' plots. matplotlib is imported only when a plot is drawn."""
 
-from __future__ import annotations
-
 from argparse import ArgumentTypeError
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The file is a pickle of the whole simulation, including its scheduled events. Only the code that wrote it can read it.
 """
 
-from __future__ import annotations
-
 import _thread
 import functools
 import io

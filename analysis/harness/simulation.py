@@ -1,7 +1,5 @@
 """Runs the simulator without output, and keeps no files."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Times two functions in alternating turns, so that a drift of the machine's speed affects both."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

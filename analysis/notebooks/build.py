@@ -8,8 +8,6 @@ GOSSIP_NOTEBOOKS=small the notebooks simulate small swarms, to test that everyth
 repository are of full size. After running one, check that its prose still agrees with its outputs.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

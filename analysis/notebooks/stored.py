@@ -1,7 +1,5 @@
 """Finds the notebooks whose stored outputs are of an older version of gossip. It needs no Jupyter package."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

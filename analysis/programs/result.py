@@ -1,7 +1,5 @@
 """What the programs in this folder share: their seed, their data and the format of their result."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

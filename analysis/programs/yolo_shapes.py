@@ -5,8 +5,6 @@
 Writes result.json, with the last epoch's mAP and a hash of the tensors in last.pt. Downloads and reports nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

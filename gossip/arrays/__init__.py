@@ -12,8 +12,6 @@ params = swarm.params  # the common final model
 The first member reads the ticket from `swarm.ticket`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from gossip.arrays.checkpoint import load, save

@@ -3,8 +3,6 @@
 The arithmetic is written once, for `xp`, which is NumPy or JAX's equivalent. JAX arrays stay on their devices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache

@@ -1,7 +1,5 @@
 """Saves parameters together with the state with which their member rejoins its swarm."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 from pathlib import Path

@@ -9,8 +9,6 @@ Proposed steps follow that law only roughly if the optimizer has Nesterov's mome
 the momentum then passes for signal, which slows the run but does not harm the model.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

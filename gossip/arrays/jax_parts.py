@@ -6,8 +6,6 @@ Whole blocks of an array on one device are slices of the flattened array. Flatte
 it on each device, so its values are indexed one by one, as are those of a block that lies only partly in the array.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

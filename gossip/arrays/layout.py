@@ -1,7 +1,5 @@
 """Lays named arrays out as one flat vector, and collects changes to them in CPU memory."""
 
-from __future__ import annotations
-
 import math
 import re
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ Updates go to a copy of a leaf: in CPU memory, or for a streamed JAX array on it
 arrays like the originals.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from functools import cache

@@ -1,7 +1,5 @@
 """Presents arrays to the node: as buckets to sync with a copy, or, for a large model, as blocks (blocks.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes leaves as an .npz file, for checkpoints and for the final model."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 from pathlib import Path

@@ -4,8 +4,6 @@ A moment belongs to the weight whose name ends like its own. So wrappers and gro
 and some weights may have no moments.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Sequence

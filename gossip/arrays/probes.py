@@ -1,7 +1,5 @@
 """Tells the guards (loop/checks/guards.py) and the fingerprint what can be seen of a loop over arrays."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 Libraries are recognised by the modules of their classes, so none of them is imported.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from enum import Enum, auto

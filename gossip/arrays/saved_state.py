@@ -4,8 +4,6 @@ Settings such as the learning rate stay as the program has made them. Gradient a
 which schedules.py measures its pace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lets optax's schedules count the steps of the whole swarm, so that they reach their ends together with the run."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.arrays.leaves import Leaves

@@ -1,7 +1,5 @@
 """Presents the copies of a model that `jax.pmap` stacks, one for each device, as a single model."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Any

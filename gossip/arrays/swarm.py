@@ -1,7 +1,5 @@
 """NumPy or JAX arrays as a member of a swarm."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Follows a user's parameters and optimizer from step to step, in the same way for a live and a simulated member."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

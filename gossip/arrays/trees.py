@@ -4,8 +4,6 @@ Dicts, lists and tuples are handled here, so that NumPy needs no JAX, and dicts 
 to JAX, if the program has imported it. A leaf's name is the same either way, such as "dense/kernel".
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial, reduce

@@ -6,8 +6,6 @@ compact format (offer.py), the levels are Huffman-coded instead. Blocks that the
 levels.
 """
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass
 

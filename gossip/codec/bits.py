@@ -3,8 +3,6 @@
 Unused bits of the last byte are 0, and decoding rejects anything else, so each value has exactly one encoding.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.codec.body import Reader, malformed

@@ -5,8 +5,6 @@ after decompression is not in that header. The receiver computes the size it exp
 PeerError("DECODE_FAILED"). So no peer can make us allocate more memory than our own model implies.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -11,8 +11,6 @@ compressor therefore does not have to handle either case. This bitmap is mostly 
 250.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Iterator

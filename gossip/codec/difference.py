@@ -6,8 +6,6 @@ The least-squares scale would shrink a one-bit difference by a third, and so und
 error of the same size hardly changes the loss.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

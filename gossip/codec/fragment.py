@@ -4,8 +4,6 @@ A fragment covers consecutive blocks. It holds their values and momentum in 8 bi
 for each block. A joining node may download each fragment from a different peer.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -8,8 +8,6 @@ that node's state and updates its flat parameter vector x. The caller (mixing/re
 points marked [policy], the caller may revert a part of the update that it considers harmful.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol

@@ -5,8 +5,6 @@ The receiver restores the high bits by choosing the matching lattice point that 
 The arithmetic is in kernels/exchange.py, and the wire formats are in offer.py and answer.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any

@@ -11,8 +11,6 @@ receiver then asks for those blocks again with more bits, at last with FULL_BITS
     unrounded  float32[other blocks, BLOCK]
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -7,8 +7,6 @@ marker, and then 8 bytes per block. A body without moments simply ends earlier, 
 part follows from the number of blocks.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 

@@ -14,8 +14,6 @@ An offer is a single message body of at most 1 MiB. To average more of a large m
 exchanges. So nothing has to be reassembled, and a lost message affects only its own blocks.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

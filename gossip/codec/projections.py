@@ -11,8 +11,6 @@ bits follow a float32 scale for each direction. Directions have no scale: both s
 Every length follows from the header and the receiver's own model.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Sequence

@@ -17,8 +17,6 @@ twice as large again. A slow node needs this: its weights lag behind while the s
 large at first. A liar gains nothing, since it could have doubled the block itself with the same answer.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -4,8 +4,6 @@ Parameters are sent with 24 of their 32 bits. That is a relative error of 1e-5, 
 audit of a million parameters takes 3.2 MB instead of 4.2.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 

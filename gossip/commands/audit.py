@@ -1,7 +1,5 @@
 """`gossip audit` checks whether members have performed the training steps that they claim."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import sys

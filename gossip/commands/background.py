@@ -1,7 +1,5 @@
 """Starts a training node in the background (`gossip node --detach`), and stops a local node (`gossip stop`)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

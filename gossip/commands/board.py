@@ -1,7 +1,5 @@
 """`gossip board`: serves a web dashboard that shows runs while they train."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

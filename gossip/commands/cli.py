@@ -5,8 +5,6 @@ Heavy imports happen inside the commands, so that --help is instant.
 SPEC is an experiment file, which holds the settings of a run.
 """
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 from pathlib import Path

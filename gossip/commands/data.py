@@ -3,8 +3,6 @@
 Preparing converts the data into shuffled chunks of fixed-size samples.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ Halfway through, the first node is killed and another leaves cleanly. Together, 
 ten digits.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ Each subcommand parses its options, calls one operation from gossip.deploy, and 
 start nodes are in deploy_up.py and deploy_script.py.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """`gossip deploy script` prints a job script for a cluster that has gossip already."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Finds the deployment that a command of `gossip deploy` means."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING

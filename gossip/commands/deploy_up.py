@@ -1,7 +1,5 @@
 """`gossip deploy up` and `add` install gossip on hosts, and start their nodes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """`gossip directory` serves a list of runs that anybody can join, to browsers and to `gossip volunteer`."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """`gossip doctor`: checks whether this machine and its network can run a node, and prints the findings."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import textwrap

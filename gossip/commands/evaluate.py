@@ -1,7 +1,5 @@
 """`gossip eval` and `gossip predict`: a model's held-out accuracy and confusion matrix, and its class for an image."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

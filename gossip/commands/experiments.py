@@ -3,8 +3,6 @@
 The argument is either an experiment file (SPEC) or a path to the user's data (DATA).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path

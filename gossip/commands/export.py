@@ -1,7 +1,5 @@
 """`gossip export`: writes a model in a format that other programs run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

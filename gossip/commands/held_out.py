@@ -3,8 +3,6 @@
 In some runs, each member trains on its own private data and holds out a part of that data for testing.
 """
 
-from __future__ import annotations
-
 import filecmp
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`gossip identity` shows or restores the user's recovery phrase, and sets their display name."""
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`gossip log` draws runs' loss curves, or exports their curves to an experiment tracker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """`gossip lr-find`: suggests a learning rate by a range test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

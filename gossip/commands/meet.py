@@ -1,7 +1,5 @@
 """`gossip meet`: runs a rendezvous and relay server ("meeting point") that connects nodes behind NAT routers."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time

@@ -1,7 +1,5 @@
 """Helpers shared by commands: option declarations and parsers, a listening socket, and kernel compilation."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

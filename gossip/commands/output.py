@@ -1,7 +1,5 @@
 """Output helpers for commands: text lines, the result for --json, and progress on standard error."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Options and prompts of `gossip node DATA`, for swarms whose members train on their own data."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -1,7 +1,5 @@
 """The owner's commands to a running swarm: `gossip pause`, `resume`, `stop`, `set`, `ban`; and `gossip owner-key`."""
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

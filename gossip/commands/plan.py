@@ -1,7 +1,5 @@
 """`gossip plan`: estimates the memory, disk space, traffic and time that a run will need."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shutil

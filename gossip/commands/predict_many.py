@@ -1,7 +1,5 @@
 """Classifies a folder of pictures or the rows of a table: gossip predict RUN new.csv --out answers.csv."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Callable, Iterable, Iterator, Sequence

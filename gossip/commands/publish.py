@@ -1,7 +1,5 @@
 """`gossip publish` lists an active run in directories, where volunteers can find and join it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`gossip queue` adds, lists and controls the jobs of the background queue."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

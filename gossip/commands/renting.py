@@ -1,7 +1,5 @@
 """Rents, saves and releases cloud machines for `gossip deploy`, after asking the user to confirm."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`gossip rollback`: restores all nodes of a running training group ("swarm") to earlier checkpoints."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

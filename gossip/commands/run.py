@@ -1,7 +1,5 @@
 """The command `gossip run`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Groups the commands in `gossip --help` by task, starting with the four that every user needs."""
 
-from __future__ import annotations
-
 import click
 
 from gossip.errors import SpecError

@@ -1,7 +1,5 @@
 """`gossip simulate`: runs an experiment on simulated machines, or random trials that test gossip itself."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections import Counter

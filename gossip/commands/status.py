@@ -1,7 +1,5 @@
 """`gossip status` shows the state of the whole swarm, as known to the first member that answers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from typing import TYPE_CHECKING

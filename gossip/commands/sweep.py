@@ -1,7 +1,5 @@
 """`gossip sweep`: trains an experiment many times with different settings, and ranks the results."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from dataclasses import replace

@@ -4,8 +4,6 @@ On a terminal, progress is a live table. Otherwise one line is printed whenever 
 of hyperparameter values, and a trial trains one point with one random seed.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`gossip thanks` lists the members who have contributed to a run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

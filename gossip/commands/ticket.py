@@ -1,7 +1,5 @@
 """`gossip ticket`: creates a ticket, with which other nodes can join a run."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`gossip unit`: makes a systemd user unit that keeps a node running."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import sys

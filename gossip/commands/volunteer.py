@@ -1,7 +1,5 @@
 """`gossip volunteer`: donates this machine's spare compute to other people's training runs."""
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`gossip warmup`: compiles the kernels ahead of the first run."""
 
-from __future__ import annotations
-
 import click
 
 from gossip.commands.options import flag

@@ -5,8 +5,6 @@ while the chunks of the next round are prefetched. If the prefetch is late, the 
 echoing, Choi et al. 2019, arXiv:1907.05550).
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Iterable, Mapping

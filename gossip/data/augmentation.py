@@ -3,8 +3,6 @@
 `gossip.builtin.kernels.augment` applies it to training images. Held-out samples are never augmented.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Sequence

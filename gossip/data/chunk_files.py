@@ -6,8 +6,6 @@ SHA-256 is verified when it is received or first read, so damaged content is nev
 Methods may be called from any thread, but two threads must not work on the same chunk at the same time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Sequence

@@ -9,8 +9,6 @@ The data set's description (`Recipe`) holds the manifest's SHA-256, and the mani
 chunks can be verified even if they come from an untrusted machine.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Sequence

@@ -6,8 +6,6 @@ is asked about any other similar names. A class is suggested only if the differe
 often share most of their letters.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Collection, Iterable, Mapping, Sequence

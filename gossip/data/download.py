@@ -5,8 +5,6 @@ answer 200 and send the whole file. If-Range is not used. The file's SHA-256 is 
 noticed at the end, and the whole file is fetched again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -4,8 +4,6 @@ It searches folders, gzipped files and zip files. Tar files are left out: they h
 read completely. Nothing is unpacked to disk, and never more than the size of a known file is unpacked.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -6,8 +6,6 @@ pixels depend on the data set's description (`Recipe`), on GENERATOR_VERSION and
 are the same on every machine.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFilter, ImageFont

@@ -4,8 +4,6 @@ The header is big-endian: 0, 0, 8 (for unsigned bytes), the number of dimensions
 compared with the expected shape, from the data set's description (its recipe), before any memory is allocated.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import math

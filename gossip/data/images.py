@@ -3,8 +3,6 @@
 Pillow's documentation explains its modes in "Concepts", and which file has which mode in "Image file formats".
 """
 
-from __future__ import annotations
-
 import io
 import math
 import os

@@ -6,8 +6,6 @@ The division depends only on the labels, the number of shards and a seed. numpy 
 with an error is refused before anything heavy is imported.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Stores thumbnails of the held-out photos next to their prepared features. They are never sent to peers."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ experiment's settings. All limits are therefore declared in the types, so that a
 local file.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from math import prod

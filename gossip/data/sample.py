@@ -4,8 +4,6 @@ The selection depends only on the labels and a seed. numpy is imported lazily, s
 error is refused before anything heavy is imported.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The order depends only on (seed, epoch), so a node resumes from two numbers: the epoch and the position in it.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 

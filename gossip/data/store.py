@@ -8,8 +8,6 @@ each of these folders, the subfolder with the recipe's name is searched too. If 
 with other names are compared by size and hash.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import math

@@ -4,8 +4,6 @@ Archives from Windows, macOS and old tools are accepted. System files such as .D
 folder names is detected. The sizes that an archive declares are not trusted: reading stops at a fixed limit.
 """
 
-from __future__ import annotations
-
 import io
 import lzma
 import struct

@@ -5,8 +5,6 @@ created its run folder RUN, and then to RUN/node.log. The node reports its start
 pipe. The report includes a ticket. Later commands find the process through RUN/node.pid (pidfile.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The network is checked by net/network_check.py.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """Takes `uv run` and `poetry run` off a deployed command, since the host's environment is made for it already."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

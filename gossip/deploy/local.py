@@ -5,8 +5,6 @@ first node issues the ticket with which the other nodes join. If the launcher ex
 gracefully and exit too. If the launcher kills a node, the other nodes have to detect the failure themselves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import signal

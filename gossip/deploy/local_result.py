@@ -1,7 +1,5 @@
 """Combines the results of a local swarm's nodes into one result, a mean model and an accuracy plot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 from typing import Any

@@ -6,8 +6,6 @@ time limit or is preempted, the node leaves the swarm and saves a checkpoint, an
 resumes with the same identity key.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

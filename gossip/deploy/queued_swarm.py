@@ -4,8 +4,6 @@ All jobs share one secret. From it they derive the swarm's key and each node's k
 public keys. Addresses come from the batch system and, if the jobs share a file system, from their run folders.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import os

@@ -5,8 +5,6 @@ holds the node's key and the key shared by its peers (mode 0600). The node there
 unit, on its command line, or in its environment.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

@@ -8,8 +8,6 @@ model.fit(x, y, epochs=100, callbacks=[member])  # ends with the common final mo
 The first member's callback prints the ticket.
 """
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 from gossip.errors import MissingExtraError

@@ -1,7 +1,5 @@
 """Reads and writes a model's variables between two batches of `fit`, wherever the backend holds their values."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

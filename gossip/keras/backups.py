@@ -1,7 +1,5 @@
 """Keeps the run's progress beside the weights that BackupAndRestore saves, so that a restarted member goes on there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Makes members draw different batches, and shows their first ones to the guards of loop/checks/guards.py."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import zlib

@@ -1,7 +1,5 @@
 """Makes Keras's own callbacks act alike on all members. See loop/callbacks/decisions.py."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

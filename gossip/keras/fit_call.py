@@ -1,7 +1,5 @@
 """Finds out what Keras does not tell a callback: the other callbacks, and the sizes of the data."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from dataclasses import dataclass

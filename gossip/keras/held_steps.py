@@ -6,8 +6,6 @@ A rate of 0 holds Adam, whose first moments still take in the gradient. SGD keep
 other optimizers show their gradient only in their step. So these make the step in full, and get their weights back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

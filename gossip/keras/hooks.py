@@ -1,7 +1,5 @@
 """The callback that makes `model.fit` train in a swarm."""
 
-from __future__ import annotations
-
 import atexit
 import inspect
 import math

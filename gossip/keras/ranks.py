@@ -4,8 +4,6 @@ Only the first rank joins the swarm. Before each step, the others get its weight
 its learning rate. They stop when it does, whatever their own callbacks decide.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass

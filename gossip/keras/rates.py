@@ -4,8 +4,6 @@ Keras compiles the rate into the training step, so both come from a pair of numb
 own variables stay as they are, and so do its checkpoints and the rate that callbacks see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial

@@ -3,8 +3,6 @@
 The learning rates stay as the program has made them, because its schedules set them again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sees to what Keras saves and restores: all members' best model, their moving averages, and whole files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

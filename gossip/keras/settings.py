@@ -1,7 +1,5 @@
 """Finds what members must agree on besides shapes: the layers' settings, frozen values, and what `adapt` has set."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

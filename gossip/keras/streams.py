@@ -4,8 +4,6 @@ Where batches have indices, those are divided, and the others' batches are never
 shuffles are left to batches.py.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """A Keras model as a member of a swarm."""
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Streams a Keras model on the PyTorch backend, whose variables are tensors, as a PyTorch loop's model is streamed."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from gossip.arrays.moments import LOWER_BOUND_FACTOR

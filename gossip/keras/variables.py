@@ -1,7 +1,5 @@
 """Finds the variables of a Keras model and its optimizer that members exchange, and those that must be equal."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -1,7 +1,5 @@
 """Absmax quantisation to 8 bits: each block stores its largest magnitude, and one signed byte per coordinate."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.compiling import kernel

@@ -9,8 +9,6 @@ arguments:
     max_level: The largest integer that is stored.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, squared_norm

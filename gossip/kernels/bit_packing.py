@@ -8,8 +8,6 @@ Bytes are filled starting with the least significant bit. Eight numbers are proc
 word. NumPy takes several times as long for the same work, and holds the GIL meanwhile.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.compiling import kernel

@@ -4,8 +4,6 @@ The last block is padded with zeros. Sending individually selected parameters in
 model for the same number of bytes.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.compiling import kernel

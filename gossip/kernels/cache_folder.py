@@ -5,8 +5,6 @@ folder. If no folder is writable (in a read-only container, or for a user withou
 `find_folder` then creates a temporary folder, which child processes also use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

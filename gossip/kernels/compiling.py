@@ -13,8 +13,6 @@ is called from many places is a `shared_function` instead: compiled once, and li
 an empty cache then takes 9 s of CPU time instead of 35 (analysis/bench/compile.py measures it).
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import pickle

@@ -9,8 +9,6 @@ Further kernels read and update tensors in CPU memory. Each kernel makes one pas
     x, ref: float32[at least n * BLOCK], on which the exchange works.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

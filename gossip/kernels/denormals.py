@@ -5,8 +5,6 @@ Without weight decay, the momentum of a dead ReLU unit shrinks by a tenth every 
 cores need 100 cycles or more for each operation on a denormal.
 """
 
-from __future__ import annotations
-
 import llvmlite.binding as llvm
 from llvmlite import ir
 from numba import types

@@ -4,8 +4,6 @@ A block has 2^bits levels, which lie half a spacing off the multiples of the spa
 They are kept as uint8[2, n, BLOCK], the low bytes and then the high ones, which are quick to split into bit planes.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.blocks import BLOCK

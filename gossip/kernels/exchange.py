@@ -21,8 +21,6 @@ would stay twice as far apart.
 a NaN or a magnitude above MAGNITUDE_MAX.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

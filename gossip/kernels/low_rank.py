@@ -8,8 +8,6 @@ The kernels share these arguments:
     projections: float32, the concatenated matrices P, each [r, rows].
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

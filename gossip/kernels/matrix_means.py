@@ -1,7 +1,5 @@
 """Reads and changes a matrix of Adam's second moments, in one pass each (rule/factored_moments.py)."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.compiling import kernel

@@ -1,7 +1,5 @@
 """Syncs a user's tensor in CPU memory with its copy, in one pass (loop/model/mirror.py)."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.compiling import kernel

@@ -11,8 +11,6 @@ Coordinates that are exactly 0 (padding, dead units) are not averaged either. No
 would only add noise to those coordinates.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

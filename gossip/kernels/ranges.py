@@ -7,8 +7,6 @@ A range should be wide enough that decoding rarely fails, but no wider, because 
 range. In messages, a range is encoded as one byte, called its code.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

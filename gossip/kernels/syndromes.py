@@ -11,8 +11,6 @@ The block checksum in exchange.py covers only the bits above the symbols. So 16 
 checksum, and a wrong correction is then detected like any other decoding error.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.blocks import BLOCK, in_blocks

@@ -4,8 +4,6 @@ An update is quantised, and adds levels[n] * scales[n] to block blocks[n]. The k
 `levels` as int8[n, BLOCK], and `scales` as float32[n].
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.blocks import BLOCK

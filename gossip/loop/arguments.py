@@ -1,7 +1,5 @@
 """Checks the arguments that every library's `join` has, and turns them into options and a run's description."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from numbers import Integral
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Chooses the counts of a loop that follows the swarm, and so skips the counts that other members have made."""
 
-from __future__ import annotations
-
 import itertools
 
 # A loop stops at each multiple of an interval, which is at least this many times its distance from the swarm. Otherwise

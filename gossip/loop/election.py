@@ -5,8 +5,6 @@ download the winner's weights without rounding, and each then publishes whose we
 agree, they try again without that winner. A member that leaves or crashes is not waited for.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing

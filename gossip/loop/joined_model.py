@@ -4,8 +4,6 @@ A model's layout says which of its tensors are averaged. Its fingerprint summari
 must be equal on all members.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import time

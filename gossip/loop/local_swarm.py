@@ -4,8 +4,6 @@ They share a private folder. The first member leaves its ticket and the path of 
 their first step for as long as the launcher holds a lock. See commands/programs/local_launcher.py.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from pathlib import Path

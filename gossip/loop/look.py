@@ -5,8 +5,6 @@ weights. It rewrites one file as it goes. When it has seen enough, it halts unti
 therefore never gets to what follows its training, such as an upload.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import sys

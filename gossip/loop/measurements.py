@@ -3,8 +3,6 @@
 A value on a device is copied in the background, and reported after a later step. All methods run on the user's thread.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

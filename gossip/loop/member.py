@@ -1,7 +1,5 @@
 """Defines `LoopMember`, through which a user's training loop takes part in a swarm."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

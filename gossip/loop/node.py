@@ -3,8 +3,6 @@
 A model's layout says which tensors are averaged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import queue

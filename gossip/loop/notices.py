@@ -1,7 +1,5 @@
 """Shows the user of a training loop the swarm's events that need attention."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossip.node.history import Event, accepted_again_line, finding_line

@@ -1,7 +1,5 @@
 """Defines `LoopOptions`. arguments.py builds them from the arguments of `join`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

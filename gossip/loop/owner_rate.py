@@ -5,8 +5,6 @@ the recipe's. The recipe's peak is the highest rate that the optimizer has state
 which is set by hand never exceeds the owner's peak for long. A latecomer has not seen that, and asks its peers.
 """
 
-from __future__ import annotations
-
 from statistics import median_low
 
 from gossip.swarm.protocol.members.membership import Membership

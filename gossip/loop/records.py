@@ -1,7 +1,5 @@
 """Converts members' statuses to plain dicts, with the keys that `gossip status --json` uses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossip.swarm.protocol.interface.messages import Phase, State, Status

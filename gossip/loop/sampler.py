@@ -6,8 +6,6 @@ The shards change with each pass over the data. A member that kept its shard wou
 data would act as non-IID. Members that are in the same pass have disjoint shards, and others have independent ones.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from typing import Any

@@ -1,7 +1,5 @@
 """A loop's side of pooled metrics, and of the decisions that its member makes together with the others."""
 
-from __future__ import annotations
-
 import math
 import time
 from numbers import Integral

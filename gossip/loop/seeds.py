@@ -1,7 +1,5 @@
 """Gives a member's global random generators seeds of its own, so that one fixed seed does not repeat others' work."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from typing import Any

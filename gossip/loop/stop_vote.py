@@ -1,7 +1,5 @@
 """Treats a loop's early end as a vote to end the run, and tells such an end from an error or a signal."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 import signal

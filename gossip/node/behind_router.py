@@ -4,8 +4,6 @@ Failures are fatal only for the node that founds a swarm, because it would print
 node can still dial out to the members, so it continues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 

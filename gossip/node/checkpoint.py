@@ -5,8 +5,6 @@ both. Files are written atomically. The newest two are kept, so a damaged file c
 real (not simulated) node also keeps some older checkpoints, so that the run can be rolled back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

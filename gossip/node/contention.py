@@ -1,7 +1,5 @@
 """Estimates how much of the CPU time of a node's background threads is taken from training."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The protocol's modules take a quarter of a second to import, so they are loaded only to explain a problem.
 """
 
-from __future__ import annotations
-
 import socket
 import tempfile
 from contextlib import closing, suppress

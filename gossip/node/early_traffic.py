@@ -4,8 +4,6 @@ A node may download a lot of data before it starts its event log. The supervisor
 folder. The node keeps writing its total bytes sent and received to that file, until the supervisor deletes the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

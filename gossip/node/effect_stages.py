@@ -12,8 +12,6 @@ same stages sequentially. The last stage returns the event that reports the resu
 The *core* is the node's protocol state machine, which does no computation or I/O itself.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import threading

@@ -1,7 +1,5 @@
 """A model's result on held-out samples, as a trainer reports it to its node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

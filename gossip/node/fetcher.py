@@ -4,8 +4,6 @@ The caller builds the requests and interprets the bytes. The fetcher matches rep
 in flight, and retries failed requests. Events that are not replies are passed to the caller unchanged.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 A ticket's permit is derived from the swarm's secret key, which is replaced whenever a member is banned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ It holds run.json (the run's description, commit, machine, versions and result),
 fields of run.json are called notes. Each trainer adds files of its own.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import platform

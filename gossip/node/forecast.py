@@ -5,8 +5,6 @@ estimated as the current error rate times a factor that depends on the progress.
 `python analysis/bench/forecast.py` measures the factors again, and how often the forecast interval is correct.
 """
 
-from __future__ import annotations
-
 import bisect
 from typing import Any
 

@@ -5,8 +5,6 @@ and listing a thousand runs takes well under a second. A job of `gossip queue` h
 training run in a second folder. The folders of one swarm's members, and of their jobs, are listed as one run.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import time

@@ -1,7 +1,5 @@
 """Plots the loss of one run or several against time and against bytes, as SVG. It needs no plotting package."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence

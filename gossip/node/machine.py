@@ -1,7 +1,5 @@
 """The settings of one machine's network connection, with any trainer."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated, Self
 

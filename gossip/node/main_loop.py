@@ -4,8 +4,6 @@ The thread that calls `run` owns every socket. It passes transport events and th
 sends messages through the transport and submits jobs to the workers.
 """
 
-from __future__ import annotations
-
 import queue
 import random
 import secrets

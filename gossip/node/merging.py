@@ -4,8 +4,6 @@ Each member's log has the whole swarm, but only for as long as that member took 
 only of that member.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections import defaultdict

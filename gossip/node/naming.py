@@ -1,7 +1,5 @@
 """Decides what a member is called, in its own log and by its peers."""
 
-from __future__ import annotations
-
 import os
 import socket
 from dataclasses import replace

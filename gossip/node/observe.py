@@ -3,8 +3,6 @@
 A line is one JSON object with `t` (unix seconds), `node` (the node's name), `event`, and fields.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The options of one node, with any trainer."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

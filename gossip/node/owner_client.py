@@ -3,8 +3,6 @@
 A ban replaces the swarm's shared secret key, and so invalidates all tickets that were derived from it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import secrets

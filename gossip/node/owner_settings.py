@@ -1,7 +1,5 @@
 """Decides whether a swarm can follow a new learning rate or length, before the owner's command is sent."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossip.errors import SpecError

@@ -9,8 +9,6 @@ member's key prefix in `peer`, and its own name, if it has told one, in `name`:
 - `peer_evaluated`: its new `values` on held-out samples.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The process that wrote the file holds a lock on it. A file without a lock was le
 its process id has since been reused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

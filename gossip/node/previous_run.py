@@ -3,8 +3,6 @@
 A node's incarnation number grows with each restart, so that peers can tell its new status from an outdated status.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Opens the record of a whole swarm: from one member's folder, or from a folder that holds those of several."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Builds a node's final result, which real and simulated nodes log in their `finished` event."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossip.swarm.net.ledger import Ledger

@@ -3,8 +3,6 @@
 A folder may also belong to a job of `gossip queue`, whose command can start a training run in another folder.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import os

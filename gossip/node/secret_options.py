@@ -1,7 +1,5 @@
 """Applies a shared secret (net/shared_secret.py) to the options of a user's loop, for `gossip run --secret`."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import suppress
 from dataclasses import replace

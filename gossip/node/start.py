@@ -6,8 +6,6 @@ decides how a node reaches its peers. previous_run.py has what an earlier start 
 The incarnation number grows with each restart of a node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import time

@@ -7,8 +7,6 @@ owner has changed by command. "worth" is what one of a member's samples adds to 
 sum of the samples per second weighted by that, and "speed_up" compares it with the fastest member alone.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable

@@ -4,8 +4,6 @@
 swarm or from a log. They have the keys of a `status` event. What is unknown is None, or absent in the metrics.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

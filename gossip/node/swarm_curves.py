@@ -4,8 +4,6 @@ Members report at different times, so each member's figures are interpolated to 
 seconds in which the run went on. It rests on the log's own nodes alone, and leaves out pauses and stops.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable

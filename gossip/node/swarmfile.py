@@ -5,8 +5,6 @@ written whenever the known members change, and before the node uses a new incarn
 recognise its newest state). Restarting nodes read the file, and so do clients that send the owner's commands.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Builds one learning curve for all nodes of a run from its event log: time, samples, traffic and accuracy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

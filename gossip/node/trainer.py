@@ -8,8 +8,6 @@ thread, in virtual time.
 A *replica* is the object that carries out the exchanges of one node's model.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -15,8 +15,6 @@ all jobs between two steps. A user's loop does not step on that thread, so the m
 the model's copy is free.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

@@ -3,8 +3,6 @@
 The screen still turns off and locks. Every system drops our request to stay awake when our process ends or crashes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -9,8 +9,6 @@ So no process id has to be recorded, and there is no moment at which the command
 the group (setsid) is not killed. On Windows a job object takes the place of the group.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

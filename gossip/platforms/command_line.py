@@ -1,7 +1,5 @@
 """Takes secret arguments out of this process's command line, which every user of the machine can read with `ps`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 Every call has a timeout, and every failure is an OSError, so a missing or hung bus never stalls the caller.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Finds out where this process's file descriptors lead, and reaches its terminal without them."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

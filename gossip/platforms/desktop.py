@@ -3,8 +3,6 @@
 `gossip volunteer` trains in the background while a computer is idle. Its Linux integration is in apps/volunteer/.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

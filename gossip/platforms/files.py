@@ -1,7 +1,5 @@
 """Portable file operations: opening, replacing and protecting files, and choosing names that Windows accepts."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,8 +5,6 @@ folder is not synchronised between machines: a node's key and the record of its 
 machine. XDG_CONFIG_HOME and XDG_STATE_HOME are respected on all systems.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

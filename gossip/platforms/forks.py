@@ -4,8 +4,6 @@ Close-on-exec does not help, since such workers never call exec. A worker that o
 port bound, its connections open and its run folder locked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -4,8 +4,6 @@ Linux limits a process by its control group and by every group above it (man cgr
 sched-bwc.rst and memory.rst for version 1). A container often sees only its own group, which appears as the root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

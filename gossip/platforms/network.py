@@ -1,7 +1,5 @@
 """Finds the default gateway, classifies interfaces, and hides socket differences between operating systems."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -3,8 +3,6 @@
 Windows pipes support neither, so on Windows a thread copies between the pipe and a socket pair.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

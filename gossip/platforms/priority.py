@@ -1,7 +1,5 @@
 """Limits a process's use of the machine: lowest scheduling priority, CPU affinity and throttling."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

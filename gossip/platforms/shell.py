@@ -1,7 +1,5 @@
 """Formats commands so that users can paste them into their shell, and parses commands that users have typed."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -5,8 +5,6 @@ On Windows, only Ctrl-C is a native signal. This module turns Ctrl-Break, the cl
 main thread next wakes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

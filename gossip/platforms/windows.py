@@ -1,7 +1,6 @@
 """The Win32 calls that neither Python nor psutil offers. Imported on Windows only. Failures raise OSError."""
 
 # ruff: noqa: E402
-from __future__ import annotations
 
 import sys
 

@@ -12,8 +12,6 @@ partner in the cycle is the most useful: its copy of the block has probably drif
 not yet include the result of our last averaging.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import NamedTuple
 

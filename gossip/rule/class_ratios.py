@@ -1,7 +1,5 @@
 """The class ratios of logit adjustment, for both trainers. training/logit_adjustment.py explains them."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

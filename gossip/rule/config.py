@@ -1,7 +1,5 @@
 """The numbers that decide a member's gain and the worth of its steps (gain.py, signal.py, movement.py)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

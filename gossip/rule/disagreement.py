@@ -20,8 +20,6 @@ The lengths also differ between parameters, above all with Adam, so the cosine i
 STEP_MISMATCH would explain.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

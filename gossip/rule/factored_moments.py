@@ -11,8 +11,6 @@ This leaves the mean of V unchanged. So it does not matter if the peer scales it
 has made a different number of steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

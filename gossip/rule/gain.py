@@ -28,8 +28,6 @@ AdaScale takes r for both, which wastes time if the recipe's rate is low. A gain
 so only its root counts. These powers are empirical.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

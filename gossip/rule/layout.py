@@ -1,7 +1,5 @@
 """Describes a model's flat parameter vector: its blocks of 256 values, its tensors, and which values are trained."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

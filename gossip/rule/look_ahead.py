@@ -12,8 +12,6 @@ steep directions, steps reverse instead of going on, so a block diverges if it i
 Only the size of an exchange's update changes. The two sides still add opposite updates, and nothing more is sent.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator

@@ -16,8 +16,6 @@ stored per parameter or per peer. The caller limits the norm of D, and may rejec
 above its previous maximum.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Sequence

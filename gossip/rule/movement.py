@@ -9,8 +9,6 @@ but the weights, so it is the same for every optimizer and library:
     movement = (movement_steps + period) rms(v) / (95th percentile of |x|)
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -22,8 +22,6 @@ Anchors are never sent. The partners' momentum steps are still averaged, because
 exchange.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -28,8 +28,6 @@ cosine between recent and older updates, which is high if the data are non-IID. 
 If members average often and have h = 0, the rule changes neither the learning rate nor batch normalisation.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, MISSING, dataclass, fields
 from inspect import ismemberdescriptor

@@ -6,8 +6,6 @@ Neither will those of two members, whose distance would pass for noise. An adapt
 gradient by its usual size, and so does this measurement (Pollux, Qiao et al. 2021, arXiv 2008.12260).
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -5,8 +5,6 @@ that share a cable. A ping to one peer therefore waits only for earlier messages
 queued for another peer. With unlimited bandwidth, messages are forwarded immediately.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks the arguments that all `simulate` functions of the Python API share, and runs the simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import fields, replace
 from operator import index

@@ -1,7 +1,5 @@
 """Simulates a swarm of a user's own NumPy or JAX loops in one process, in virtual time."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """NumPy stand-ins for a user's PyTorch model, so that randomised fault tests (trial.py) can run without PyTorch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

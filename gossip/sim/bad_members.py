@@ -7,8 +7,6 @@ therefore stays within the protocol, as a modified client would. Attacks that fa
 lying_replicas.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ There are four presets: machines in one room (lan), rented machines on two conti
 routers (home), and a very unreliable network (hostile). Each value of a preset can be overridden.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, fields

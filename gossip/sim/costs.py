@@ -1,7 +1,5 @@
 """Models what steps and exchanges cost on the reference machine, from an experiment alone."""
 
-from __future__ import annotations
-
 import math
 
 from gossip.builtin.spec import Experiment

@@ -11,8 +11,6 @@ The *offerer* and the *responder* see only each other's messages, but this audit
 - what the exchanges of a streamed model change in their copies reaches that model exactly once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

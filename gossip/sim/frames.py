@@ -6,8 +6,6 @@ parsing them gives an equal message. A frame that was modified in transit is a p
 normally.
 """
 
-from __future__ import annotations
-
 from gossip.swarm.net import wire
 from gossip.swarm.protocol.interface.messages import Message
 

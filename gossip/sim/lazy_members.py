@@ -4,8 +4,6 @@ An *audit* asks a member for its recent losses and one gradient, and recomputes 
 still average their models with their peers, so their models are as good as honest members' models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Connects a user's training loop to its simulated node. This is the simulator's counterpart of loop/node.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The part of `simulate` that all libraries share: checks its arguments, and runs the members' loops."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

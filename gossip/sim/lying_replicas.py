@@ -13,8 +13,6 @@ Three attacks are known from papers in which a server averages gradients, or nei
                 arXiv 2202.01545)
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -5,8 +5,6 @@ nothing, for protocol tests that need only realistic durations and message sizes
 the offer, answering it, and applying the answer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ close, and sending on a link that the other end has dropped resets the link. Onl
 TCP: messages in transit are lost even if the partition is too short to break the link.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ with a wiped disk. All share a secret, as members of `gossip run --secret` do. A
 - All members end with one model, of the recipe's quality.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

@@ -3,8 +3,6 @@
 They save by the rules of loop/saving/folder_checkpoint.py. Its files, and the search for them, are tested only live.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ Each step shrinks the distance to the minimum by the same factor. So the weights
 steps they hold, whatever the members' counters claim.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

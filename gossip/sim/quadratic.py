@@ -7,8 +7,6 @@ Sums use `einsum`, which is single-threaded. A multithreaded BLAS synchronises i
 times as long on a busy machine.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

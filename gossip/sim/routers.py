@@ -1,7 +1,5 @@
 """Models home routers (NAT): which hosts can be dialed, and which addresses and ports their peers see."""
 
-from __future__ import annotations
-
 import enum
 import ipaddress
 from collections.abc import Hashable

@@ -7,8 +7,6 @@ the network and the duration of computations are modelled.
 *Bad members* are simulated attackers (bad_members.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import hashlib

@@ -4,8 +4,6 @@ They use the real trainer and codecs on fewer blocks. Message sizes, the fractio
 indices of fragments are converted between the two models.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from gossip.builtin.training.trainer import Trainer

@@ -6,8 +6,6 @@ The code under test is real. Only its surroundings are simulated: clock, network
 after every event.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import random

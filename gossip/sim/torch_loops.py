@@ -1,7 +1,5 @@
 """Simulates a swarm of a user's own PyTorch loops in one process, in virtual time."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable, Sequence

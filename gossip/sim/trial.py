@@ -10,8 +10,6 @@ checks the invariants that span time. tests/sim/test_trial.py injects bugs into 
 requires that trials catch them.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

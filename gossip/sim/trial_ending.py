@@ -4,8 +4,6 @@
 - Nobody stops alone: when a member decides on its final model, none of its neighbours still trains.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Mapping

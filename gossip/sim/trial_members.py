@@ -1,7 +1,5 @@
 """Builds the nodes of a randomised fault test (trial.py), with each kind of trainer. All minimise a quadratic loss."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The thresholds of simulated nodes. They equal the production defaults unless an analysis script varies them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossip.swarm.mixing.config import DEFAULT_POLICY, PolicyConfig

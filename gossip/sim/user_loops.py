@@ -5,8 +5,6 @@ copy, or by the blocks that it copies out of a streamed model and adds to it. A 
 that one core. A node that restarts gets a newly initialised model.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -5,8 +5,6 @@ a training step waits until the step ends. A node with the built-in trainer has 
 and of the defence delays its next step.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ A workload creates each node's *workers*, which do its training and encoding, an
 It does not depend on the rest of the simulation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol

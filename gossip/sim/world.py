@@ -4,8 +4,6 @@ Events run in order of time. Simultaneous events run in a random order that foll
 rely on the order in which they were scheduled.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

@@ -8,8 +8,6 @@ built-in trainer, of which this module reads a few. Up to version 0.8.0, a progr
 tensors in model.torch and unused defaults elsewhere.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -7,8 +7,6 @@ The engine also parses incoming messages, and drops messages of unknown kinds. I
 event. An InvariantError propagates to the caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, get_args
 

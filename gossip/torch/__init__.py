@@ -15,8 +15,6 @@ with gossip.join(model, optimizer, "TICKET", steps=100_000) as swarm:  # omit th
 The first member reads the ticket from `swarm.ticket`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from gossip.errors import MissingExtraError

@@ -1,7 +1,5 @@
 """A cross-entropy that corrects for a member's class shares. training/logit_adjustment.py explains it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from typing import Any
 

@@ -3,8 +3,6 @@
 With its saved identity, a member can rejoin without a ticket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 import re

@@ -1,7 +1,5 @@
 """Lets members vote on the reductions of PyTorch's ReduceLROnPlateau. See loop/callbacks/decisions.py."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Iterator

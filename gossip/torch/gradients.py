@@ -1,7 +1,5 @@
 """Samples an optimizer's gradients for loop/sync/gradient_pairs.py, without waiting for a GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

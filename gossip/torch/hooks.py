@@ -8,8 +8,6 @@ together. So the learning rate follows the swarm's progress, and each member tra
 With Accelerate, pass the results of `accelerator.prepare` to `join`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossip.errors import MissingExtraError

@@ -1,7 +1,5 @@
 """Finds objects that a program has made but not passed to gossip, such as its schedulers."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Collection, Container
 from typing import Any

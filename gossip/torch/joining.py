@@ -1,7 +1,5 @@
 """Defines `join`, which makes a PyTorch model and its optimizer a member of a swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

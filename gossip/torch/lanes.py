@@ -4,8 +4,6 @@ A stream is cut only if its parts together hold the same samples, and are mixed 
 which count samples, such as `take`, `skip` and `repeat`.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ divided out. Only about two steps a second are looked at, and all arithmetic sta
 PyTorch has no hook for `backward` or GradScaler, so both are wrapped while any member of this process watches.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable, Sequence

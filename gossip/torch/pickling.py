@@ -4,8 +4,6 @@ A module, optimizer or scheduler that is saved inside the `with` block must load
 copy of it must not act on the swarm.
 """
 
-from __future__ import annotations
-
 import copyreg
 from collections import OrderedDict
 from collections.abc import Container

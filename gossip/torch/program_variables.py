@@ -1,7 +1,5 @@
 """Finds the variables of the running program, for what an unedited loop does not pass to gossip."""
 
-from __future__ import annotations
-
 import operator
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """Reads single numbers from tensors for loop/measurements.py, without waiting for their device."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -5,8 +5,6 @@ collective also waits for the GPU, and is aborted after ten minutes, whereas a d
 the key-value store of torch.distributed.
 """
 
-from __future__ import annotations
-
 import gc
 import pickle
 import threading

@@ -11,8 +11,6 @@ not passed on to copies of the model. Until the next step, the layer reuses the 
 layer, because its replays would otherwise reuse the same running statistics forever.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable, Container

@@ -1,7 +1,5 @@
 """Gives a DataLoader a member's shard of a dataset."""
 
-from __future__ import annotations
-
 from collections.abc import Sized
 from typing import Any
 

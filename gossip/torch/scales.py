@@ -3,8 +3,6 @@
 protocol/members/scales.py compares both with the values of the swarm's other members, to find configuration mistakes.
 """
 
-from __future__ import annotations
-
 import weakref
 import zlib
 from collections.abc import Callable

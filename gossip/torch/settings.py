@@ -6,8 +6,6 @@ whatever the user passes as `same`. Settings that only affect loading, speed, re
 Averaging is only meaningful if the same weights compute the same function on every member.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ schedule by the loader's length. So the loader and its length are kept. Only its
 the samples assigned to other members of the swarm. Data without indices or without a length go to streams.py.
 """
 
-from __future__ import annotations
-
 import itertools
 import warnings
 from collections.abc import Callable, Iterator, Sequence

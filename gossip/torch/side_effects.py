@@ -1,7 +1,5 @@
 """Calls the user's code without changing the state of the user's program."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 The claims are made in the loop's own process, on finished batches. So workers need to know nothing of the swarm.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Iterable, Iterator

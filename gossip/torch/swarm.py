@@ -1,7 +1,5 @@
 """A PyTorch model and its optimizer as a member of a swarm."""
 
-from __future__ import annotations
-
 import math
 import warnings
 import weakref

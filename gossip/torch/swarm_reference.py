@@ -1,7 +1,5 @@
 """Lets objects that refer to a swarm, such as a schedule on `swarm.progress`, be pickled and copied."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

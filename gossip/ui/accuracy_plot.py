@@ -4,8 +4,6 @@ The functions return strings, do no I/O and need no plotting package. Node names
 are escaped. The plot has its own background, so it looks the same on light and dark pages.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

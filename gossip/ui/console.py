@@ -5,8 +5,6 @@ starts several local nodes), and for a replayed log. A "finding" event is a warn
 the state "settling" is the final averaging after the last step.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import Self

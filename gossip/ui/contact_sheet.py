@@ -1,7 +1,5 @@
 """Draws contact sheets: grids of sample images for checking a data set by eye."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Says in a line what a node's event means, such as a lost member or the final accuracy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossip.node.history import (

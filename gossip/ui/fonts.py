@@ -3,8 +3,6 @@
 Pillow's own font has little more than ASCII, and draws the same empty box for every other letter.
 """
 
-from __future__ import annotations
-
 import os
 import unicodedata
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Formats numbers and tables for a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from rich.box import SIMPLE_HEAD

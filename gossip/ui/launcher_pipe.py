@@ -1,7 +1,5 @@
 """Sends a node's events as JSON lines through a pipe to its launcher, the parent process that started it."""
 
-from __future__ import annotations
-
 import time
 
 from gossip.node.history import Event

@@ -1,7 +1,5 @@
 """Plots a learning-rate range test as SVG: the loss against a rate that grew until training diverged."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Consoles for the Python API. They print nothing, and report progress to a callback."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Shows the members of `gossip run --nodes`: the first one's output, and below it a table of all."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Shows a simulated swarm: its progress, its virtual time, and the real time that is left."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

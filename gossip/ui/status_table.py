@@ -4,8 +4,6 @@ A report's "when" is "now" if a running member answered, and "past" if the repor
 node's "cut_off_from" is the number of members that it cannot reach while it is isolated.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

@@ -4,8 +4,6 @@ Either stream may use ASCII or a legacy code page, be a pipe without a reader, o
 command calls `prepare` before anything else. This module imports only the standard library, to keep start-up fast.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """The summary of a finished run: its plot, a table of its nodes, and the result in a few lines."""
 
-from __future__ import annotations
-
 import textwrap
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Calls a function as soon as the program has imported an optional package, without importing it for that."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from importlib.machinery import ModuleSpec

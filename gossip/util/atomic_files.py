@@ -1,7 +1,5 @@
 """Writes files that are either complete or absent, even after a crash or with several concurrent writers."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Parsing settings for a table's columns, which are stored with prepared data and trained models."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

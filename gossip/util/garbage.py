@@ -1,7 +1,5 @@
 """Keeps Python's cycle collector from slowing a start."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A folder of gossip's own ignores itself, as those of venv and pytest do. In a fo
 files are listed, after whatever the user has listed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

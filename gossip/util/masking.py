@@ -1,7 +1,5 @@
 """Masks the passwords and tokens in a command, before it is shown to others or stored."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

@@ -4,8 +4,6 @@ Both packages install into the same folder and overwrite each other's files. The
 only the standard library and just tests for two of the other package's files.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 # Releases 0.1 to 2.5 of that package have one or both of these files. This package must have neither.

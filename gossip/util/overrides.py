@@ -1,7 +1,5 @@
 """Overrides fields of nested frozen dataclasses by dotted name, for the options of analysis scripts."""
 
-from __future__ import annotations
-
 import ast
 import difflib
 import math

@@ -1,7 +1,5 @@
 """Parses and formats times such as "14:30", "2026-12-24 14:30" and "20 min ago"."""
 
-from __future__ import annotations
-
 import datetime
 import re
 import time

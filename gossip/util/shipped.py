@@ -1,7 +1,5 @@
 """Finds the files shipped with gossip that users select by name: data recipes and experiments."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[1]

@@ -1,7 +1,5 @@
 """Reads JSON from any source, and writes JSON that every parser reads. Python's own has NaN and Infinity."""
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import suppress

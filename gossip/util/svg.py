@@ -4,8 +4,6 @@ Labels may come from untrusted nodes, so they are escaped. A plot has its own ba
 and dark pages.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from html import escape

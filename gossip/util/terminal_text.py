@@ -1,7 +1,5 @@
 """Turns what a program has written for a terminal into plain text."""
 
-from __future__ import annotations
-
 import re
 
 # Control sequences such as colours, commands such as links and titles, and short escapes (ECMA-48).

@@ -1,7 +1,5 @@
 """Turns bytes into text, and text into a normal form. Callers interpret the content and report errors."""
 
-from __future__ import annotations
-
 import json
 import re
 import unicodedata

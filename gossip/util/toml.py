@@ -1,7 +1,5 @@
 """Reads TOML with tomllib, and formats keys and values with tomlkit."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 import unicodedata

@@ -1,7 +1,5 @@
 """Reads and formats quantities as users write them: "90 s", "2 h", "1 mbit/s", "200 kB/s", "4 GB", "5%", "10x"."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """Makes HTTP requests with httpx2, which handles proxies, redirects and certificates, and explains their failures."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -1,7 +1,5 @@
 """Tests that the ablation of the defence, which switches off one heuristic at a time, matches the current settings."""
 
-from __future__ import annotations
-
 import ablation
 import pytest
 

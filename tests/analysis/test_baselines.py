@@ -3,8 +3,6 @@
 "-H8" in a method's name means that nodes communicate every 8 steps. A packing is a lossy compressor for vectors.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that the scripts of analysis/ start, print the expected JSON keys, and explain a missing PyTorch."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the documents match the stored results, and that run.py tunes, resumes and finds stale cells."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import math

@@ -1,7 +1,5 @@
 """Tests the task of the table `bytes`, and reproduces one seed of its recorded results."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.data.recipes import find_recipe

@@ -1,7 +1,5 @@
 """Tests that `run.py --list` finds every measurement, and that the harness depends on no script."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

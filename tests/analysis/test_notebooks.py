@@ -1,7 +1,5 @@
 """Tests that the notebooks run, and that stale ones are found. The committed outputs need not be up to date."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

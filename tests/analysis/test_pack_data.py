@@ -1,7 +1,5 @@
 """Tests that analysis/pack_data.py rebuilds the benchmarks' zip files from the public pictures, byte for byte."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

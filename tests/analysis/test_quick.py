@@ -1,7 +1,5 @@
 """Tests `run.py quick`: its choice of tasks, its verdicts, its record and its errors."""
 
-from __future__ import annotations
-
 import math
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

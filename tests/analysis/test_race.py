@@ -3,8 +3,6 @@
 The tests cover how the hosts' models are scored, and run one short race with a crash and a newcomer.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

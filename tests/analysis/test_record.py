@@ -1,7 +1,5 @@
 """Tests analysis/record.py, which turns a run's events into a self-contained animated SVG."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

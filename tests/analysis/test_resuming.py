@@ -1,7 +1,5 @@
 """Tests that a saved simulation continues exactly as the uninterrupted one does."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that local SGD, DiLoCo, SCAFFOLD and SparseLoCo follow their papers, and keep to their byte budgets."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests the scripts that analyse finished runs, on short lists of events and on small simulated runs."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

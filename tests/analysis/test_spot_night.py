@@ -1,7 +1,5 @@
 """Runs a short night of spot machines with real processes, and the benchmark of a save with a small model."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from pathlib import Path

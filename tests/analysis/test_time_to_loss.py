@@ -1,7 +1,5 @@
 """Tests the search for the shortest run that reaches a loss, and the rivals' accounts of time and bytes."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest.importorskip("torch")

@@ -1,7 +1,5 @@
 """Tests gossip.arrays with NumPy and, where it is installed, with JAX."""
 
-from __future__ import annotations
-
 from collections import namedtuple
 from collections.abc import Callable
 from pathlib import Path

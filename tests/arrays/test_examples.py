@@ -1,7 +1,5 @@
 """Runs the examples of gossip.arrays and gossip.keras as a user would, with fewer steps."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that loops over arrays hold steps, and measure the signal share of gradients that they never show."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

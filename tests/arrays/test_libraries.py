@@ -1,7 +1,5 @@
 """Tests that the usual trees of Flax, Equinox and optax are taken apart rightly. No network is involved."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

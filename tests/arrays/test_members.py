@@ -1,7 +1,5 @@
 """Tests what two live members with array parameters end with, and what they are told."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

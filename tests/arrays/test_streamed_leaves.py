@@ -1,7 +1,5 @@
 """Tests access to the blocks of a streamed model's leaves. JAX's must stay on their devices."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

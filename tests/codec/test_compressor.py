@@ -3,8 +3,6 @@
 The *offerer* sends the offer, and the *responder* answers. A *body* is an encoded message.
 """
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 from types import SimpleNamespace

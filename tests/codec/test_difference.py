@@ -1,7 +1,5 @@
 """Tests the quantised encoding of weight differences, and the encoding of block indices in very large models."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that a slice of a mean arrives with exactly the same bits, whatever the receiver's own model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

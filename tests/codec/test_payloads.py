@@ -6,8 +6,6 @@ copies of any *lost* blocks, which the offer has asked to replace. A *body* is a
 Hypothesis prints the bytes of a failing example. The other tests have their random seed in the test id or in the code.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import struct
 from collections.abc import Callable

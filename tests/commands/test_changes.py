@@ -6,8 +6,6 @@ are two folders of pictures.
 The commands run in this process, and are stopped just before training would begin.
 """
 
-from __future__ import annotations
-
 import inspect
 import random
 import shlex

@@ -1,7 +1,5 @@
 """Tests for the command line's argument validation, final output and exit status."""
 
-from __future__ import annotations
-
 import json
 import math
 import signal

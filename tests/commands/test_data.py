@@ -1,7 +1,5 @@
 """Tests the output and files of `gossip data` and `gossip train FOLDER`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the example hostfiles for renting cloud machines are valid, without calling any provider's CLI."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

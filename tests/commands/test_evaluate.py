@@ -3,8 +3,6 @@
 "glyphs" is a synthetic data set of digits.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the `gossip lr-find` command."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

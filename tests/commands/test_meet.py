@@ -1,7 +1,5 @@
 """Tests `gossip meet`, the meeting point of `gossip directory`, and the files in deploy/ that start one."""
 
-from __future__ import annotations
-
 import configparser
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Tests the helpers with which commands print lines and progress."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.commands import output

@@ -1,7 +1,5 @@
 """Tests `gossip predict` on tables and folders, and tabular models through the Python API."""
 
-from __future__ import annotations
-
 import csv
 import shutil
 from pathlib import Path

@@ -3,8 +3,6 @@
 A ticket's addresses are `seeds` in the parsed ticket and "doors" in the JSON output.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

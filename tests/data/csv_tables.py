@@ -1,7 +1,5 @@
 """Test helpers that write small CSV files and schemas (TOML files that describe the columns), and open them."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from pathlib import Path

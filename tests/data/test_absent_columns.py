@@ -1,7 +1,5 @@
 """Tests joining a swarm with a table that lacks columns or mixes units."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -3,8 +3,6 @@
 The sampler shuffles eight chunks together, which is called a round. A slot is the memory for one chunk.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from pathlib import Path

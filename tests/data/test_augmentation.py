@@ -1,7 +1,5 @@
 """Tests for parsing and validating train.augment."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.data.augmentation import Augmentation, parse_augment

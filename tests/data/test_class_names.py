@@ -4,8 +4,6 @@
 converts a joining member's data to that swarm's input format.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

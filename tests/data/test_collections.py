@@ -1,7 +1,5 @@
 """Tests class inference on realistic photo collections, and that every file is either read or reported."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

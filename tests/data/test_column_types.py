@@ -1,7 +1,5 @@
 """Tests that each column type of Parquet, JSON, spreadsheets and DataFrames becomes features, or is named correctly."""
 
-from __future__ import annotations
-
 import json
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests date parsing and the features derived from date columns."""
 
-from __future__ import annotations
-
 from datetime import date, datetime, timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the detection of new rows that do not match the training table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for downloads with broken connections, busy servers and proxies. All servers run on loopback."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import threading

@@ -1,7 +1,5 @@
 """Tests that features are derived from table columns, and computed identically for new rows."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that a DataFrame is read exactly like its CSV export."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 In these tests, `title` is the name of the column that identifies a sample's group.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

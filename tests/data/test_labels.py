@@ -1,7 +1,5 @@
 """Tests picture labelling from tables, file names and folders. No picture is decoded."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

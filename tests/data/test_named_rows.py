@@ -1,7 +1,5 @@
 """Tests that dicts, Series, namedtuples and similar rows are matched to a model's columns by name."""
 
-from __future__ import annotations
-
 from collections import namedtuple
 from collections.abc import Callable
 from dataclasses import make_dataclass

@@ -1,7 +1,5 @@
 """Tests the parsing of numbers in regional and spreadsheet notations."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that data for other tasks are refused with advice, and that classification data of a similar look are read."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable, Sequence

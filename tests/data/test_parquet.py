@@ -1,7 +1,5 @@
 """Tests the reading of Parquet files written by Hugging Face, pandas and Hive."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Sequence

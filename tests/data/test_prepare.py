@@ -3,8 +3,6 @@
 Preparation decodes, resizes and shuffles the samples. A journal file records the finished chunks.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that tables are recognised by their content, regardless of their file names."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import zipfile

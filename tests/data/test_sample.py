@@ -1,7 +1,5 @@
 """Tests for stratified subsampling of the training data."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

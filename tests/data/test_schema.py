@@ -3,8 +3,6 @@
 The command `gossip data look` saves the inferred schema as a TOML file.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that `open_source` reads the same labels and samples from folders, archives, tables and arrays."""
 
-from __future__ import annotations
-
 import io
 import json
 import pickle

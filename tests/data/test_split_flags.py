@@ -1,7 +1,5 @@
 """Tests columns such as is_valid, which mark the held-out rows with true and false."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the reading of Excel workbooks."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a table in time order is judged on its latest rows, and that other tables are left alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for reading labelled pictures from zip files."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

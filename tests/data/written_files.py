@@ -1,7 +1,5 @@
 """Test helpers that write a mapping of file names to contents as a folder, a zip file or a tar file."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 import zipfile

@@ -5,8 +5,6 @@ times. This server loads the definition once, and prints a line when it is ready
 for every instance that is launched or terminated. The ports are fixed, so it needs a network namespace of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

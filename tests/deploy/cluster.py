@@ -3,8 +3,6 @@
 In this file, a node is one of the cluster's machines, as in Slurm.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

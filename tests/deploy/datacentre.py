@@ -4,8 +4,6 @@ The namespaces come from laboratory.py. An instance's sshd uses the host key and
 script. Its public address is the one that moto assigned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import json

@@ -5,8 +5,6 @@ The state holds the machines, other resources, the commands so far, and the faul
 the formats of the clouds' documentation (see gossip/deploy/clouds/).
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

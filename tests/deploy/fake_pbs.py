@@ -9,8 +9,6 @@ path and runs it. Signals go to all processes in the job's session. Once the she
 get SIGKILL immediately. After qdel, which sends SIGTERM, they first get KILL_DELAY_S to exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import getopt
 import json

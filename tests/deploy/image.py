@@ -4,8 +4,6 @@ No image registry is used: the base is built from Debian's packages. Container e
 not available everywhere, so the image runs in plain namespaces.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -3,8 +3,6 @@
 Each machine is a network namespace on this computer.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

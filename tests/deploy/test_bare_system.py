@@ -1,7 +1,5 @@
 """Trains a program on a minimal Debian that has only the packages of a rented machine's first boot."""
 
-from __future__ import annotations
-
 import platform
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the real az and gcloud tools accept our commands. They run without a login or a network."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Validates the container files in deploy/ with their own tools, and builds and runs the image."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

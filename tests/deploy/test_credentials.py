@@ -1,7 +1,5 @@
 """Tests that credentials in a user's project stay on the user's machine. All tokens here are random text."""
 
-from __future__ import annotations
-
 import base64
 import random
 import shutil

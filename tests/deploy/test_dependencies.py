@@ -1,7 +1,5 @@
 """Tests what the hosts are told to install for each kind of project."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the state of a deployment that is stored on the user's machine."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

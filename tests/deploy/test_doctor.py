@@ -1,7 +1,5 @@
 """Tests the findings of `gossip doctor` about container limits and the kernel cache."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

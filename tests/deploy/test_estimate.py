@@ -1,7 +1,5 @@
 """Tests the time, traffic and memory estimates of `gossip plan`, and the formulas that it prints for them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

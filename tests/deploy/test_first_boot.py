@@ -1,7 +1,5 @@
 """Tests the first-boot script and the watchdog of a rented machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests the authentication and the allowed destinations of the SOCKS5 proxy on a login node."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Tests hostfile parsing and its error messages."""
 
-from __future__ import annotations
-
 import itertools
 import shlex
 from pathlib import Path

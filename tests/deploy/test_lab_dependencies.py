@@ -3,8 +3,6 @@
 The host's pip has a mirror with `common` and with an impostor of `ours`. The real `ours` is on a private index.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

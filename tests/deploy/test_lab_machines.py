@@ -1,7 +1,5 @@
 """End-to-end tests of `gossip deploy` with real sshd servers and real nodes, in network namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests `gossip deploy measure` with real sshd servers, real nodes, and links with known limits."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

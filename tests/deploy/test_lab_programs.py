@@ -1,7 +1,5 @@
 """End-to-end tests of `gossip deploy` with a user's program, on real sshd servers and a real Slurm cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 The first node prints a ticket. The launcher passes it on to the other nodes.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import signal

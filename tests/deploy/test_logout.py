@@ -1,7 +1,5 @@
 """Tests that nodes survive a logout, even if logind kills all processes of a login."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

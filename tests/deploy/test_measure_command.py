@@ -4,8 +4,6 @@
 expected results are known.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

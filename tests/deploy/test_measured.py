@@ -1,7 +1,5 @@
 """Tests what is derived from `gossip deploy measure`: its summary ("verdict"), its table, and a run's forecast."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import dataclass
 from pathlib import Path

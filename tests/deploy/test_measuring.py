@@ -1,7 +1,5 @@
 """Tests the round-trip and bandwidth probe between two hosts, and how hosts are paired for it."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import socket

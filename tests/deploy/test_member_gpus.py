@@ -1,7 +1,5 @@
 """Tests that a deployed program uses the GPUs that it was given, with stand-ins for the driver and the libraries."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests one swarm across an ssh host, a Slurm cluster, and a machine rented from moto, a mock of AWS."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

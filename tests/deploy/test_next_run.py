@@ -1,7 +1,5 @@
 """Tests a program's second run: when `up` begins one, where the first one's results go, and what it reuses."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests behaviour that is specific to macOS and to hosts behind a proxy."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

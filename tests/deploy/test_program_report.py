@@ -1,7 +1,5 @@
 """Tests what `gossip plan -- COMMAND` concludes from a given look, and the prices of a hostfile."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests which files of a user's project are sent, what a host makes of them, and how it shares its GPUs."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Each job runs one node.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import subprocess

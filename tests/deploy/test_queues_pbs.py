@@ -1,7 +1,5 @@
 """Tests submitting, listing and stopping PBS jobs, against the fake PBS of fake_pbs.py."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """End-to-end tests of `gossip deploy` on a real Slurm cluster, with real nodes as its jobs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -5,8 +5,6 @@
 When a node is ready, it logs a ticket.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests renting machines from fake clouds: what is ordered, what it costs, and that everything is deleted again."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

@@ -3,8 +3,6 @@
 The machines are those of the fake clouds. Their disks are folders, in which the tests write what a run would leave.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -3,8 +3,6 @@
 In a result, `times` is the speed-up over a single node. `upload_cap` is each node's upload limit in bytes per second.
 """
 
-from __future__ import annotations
-
 import math
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests when `gossip deploy status --watch` ends."""
 
-from __future__ import annotations
-
 import io
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests the systemd unit that keeps a node running, with systemd-analyze if it is installed."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

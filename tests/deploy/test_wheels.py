@@ -1,7 +1,5 @@
 """Tests the wheel that is built for the hosts from the local gossip."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

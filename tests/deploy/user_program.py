@@ -1,7 +1,5 @@
 """A Hugging Face script that knows nothing of gossip, and writes no checkpoints. It prints what it was given."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Fixtures that run gossip in simulated home networks, and print the processes' logs when a test fails."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

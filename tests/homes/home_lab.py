@@ -1,7 +1,5 @@
 """Helpers that run `gossip` commands in the simulated home networks of `homelab.py`, and check their events."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

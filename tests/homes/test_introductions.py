@@ -4,8 +4,6 @@ The router kinds are "masquerade" (ordinary NAT), "rst" (NAT that rejects unsoli
 "double" (two layers of NAT) and "random" (NAT with random outside ports).
 """
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -5,8 +5,6 @@ The router kinds are "masquerade" (ordinary NAT), "rst" (NAT that rejects unsoli
 by NAT hole punching.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from pathlib import Path

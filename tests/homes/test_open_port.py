@@ -7,8 +7,6 @@ a second NAT). `home.requests()` counts the port-mapping requests that a router 
 ordinary direct connection, and a "punched" route is made by NAT hole punching.
 """
 
-from __future__ import annotations
-
 import pytest
 from home_lab import Commands, assert_trains_soon, output_text, routes, wait_for_exchange
 

@@ -4,8 +4,6 @@ The router kinds are "masquerade" (ordinary NAT), "upnp" (NAT with port mapping)
 a second NAT). `home.outside` is a home's public IP address, and `home.requests()` counts its port-mapping requests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

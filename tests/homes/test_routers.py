@@ -5,8 +5,6 @@ The router kinds are "masquerade" (ordinary NAT), "rst" (NAT that rejects unsoli
 `home.requests()` counts the port-mapping requests that a router has received. `home.outside` is the home's public IP.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

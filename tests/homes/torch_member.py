@@ -8,8 +8,6 @@ Usage: python tests/homes/torch_member.py ... (meet HOST:PORT | join TICKET)
 Only the last two arguments are read.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,7 +1,5 @@
 """One of two ranks that train a Keras model with DistributedDataParallel: keras_rank.py TICKET FOLDER RANK"""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -3,8 +3,6 @@
 Keras fixes its backend when it is imported. So its tests exist only where KERAS_BACKEND is set; see test_backends.py.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What holds for PyTorch, NumPy, JAX and Keras alike."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 import time

@@ -1,7 +1,5 @@
 """What is particular to Keras: its schedules, callbacks, optimizers and kinds of variables."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

@@ -4,8 +4,6 @@ Levels are small signed integers, and symbols are small unsigned integers. Bit p
 peak is the largest magnitude in a block of 256 values.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

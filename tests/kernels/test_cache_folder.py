@@ -1,7 +1,5 @@
 """Tests that kernels compile without a usual cache folder, as in read-only containers or without a home."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the disk cache of compiled kernels: invalidation, sharing, and concurrent writers."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that `flush_denormals` affects the calling thread and no other."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

@@ -9,8 +9,6 @@ wraps) are inferred. A code is a range encoded as one byte. Levels are the updat
 parameters after the last exchange.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

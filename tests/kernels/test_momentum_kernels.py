@@ -7,8 +7,6 @@ is encoded as a one-byte code. Each value has two bits: its sign, and whether it
 key seeds the dither, the noise that is added before rounding.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

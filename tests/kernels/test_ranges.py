@@ -3,8 +3,6 @@
 `large_gap_fraction` is the fraction of values that differed by more than half the range. Its target is 0.001.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

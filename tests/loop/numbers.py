@@ -1,7 +1,5 @@
 """A fake user model that consists of one NumPy vector, for tests of loops without PyTorch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the checks of the arguments that every library's `join` has."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the counts of a loop that makes only a part of the swarm's steps."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

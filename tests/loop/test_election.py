@@ -1,7 +1,5 @@
 """Tests the choice of one model after the final mean, among three live members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -4,8 +4,6 @@ The node averages a CPU copy of the model, `x`, with peers. A sync reconciles th
 bucket at a time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Tests that what two live loops measure reaches each one's folder, and the tools that read it."""
 
-from __future__ import annotations
-
 import math
 import time
 import xml.etree.ElementTree as ET

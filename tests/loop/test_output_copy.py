@@ -1,7 +1,5 @@
 """Tests the copy of a program's output that the board shows."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

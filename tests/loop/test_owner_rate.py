@@ -1,7 +1,5 @@
 """Tests that the owner's `set lr` and `set steps` reach the steps of users' loops."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a program's run records what ran, and that no command takes it for an experiment."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

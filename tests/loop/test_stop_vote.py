@@ -1,7 +1,5 @@
 """Tests how a loop's early end is told from an error, and how long its vote waits."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ Members average one flat vector of parameters. To add parameters to it (to chang
 networking threads and reconnects.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

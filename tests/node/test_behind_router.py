@@ -4,8 +4,6 @@ Both options make a node behind NAT reachable: --meet through a meeting point, a
 the router.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

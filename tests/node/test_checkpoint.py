@@ -3,8 +3,6 @@
 A checkpoint holds arrays, such as the flat parameter vector "x", and JSON metadata called notes.
 """
 
-from __future__ import annotations
-
 import array
 import errno
 import io

@@ -1,7 +1,5 @@
 """Tests the estimate of how much of the background threads' CPU time training loses."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.node.contention import Clocks, Contention

@@ -1,7 +1,5 @@
 """Tests Fetcher's downloads from a scripted member that is busy, loses replies, or runs a later version."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any

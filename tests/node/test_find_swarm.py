@@ -1,7 +1,5 @@
 """Tests that `find_swarm` resolves run names, member addresses and tickets (invitation strings) to a swarm."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 `note` and `notes` write and read the fields of run.json.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import math

@@ -3,8 +3,6 @@
 The views are the console, `gossip status`, the dashboard ("board"), the run list and a deployment's status.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

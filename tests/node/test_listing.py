@@ -3,8 +3,6 @@
 A finding is a health warning in a run's event log. A job is a command run by `gossip queue`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

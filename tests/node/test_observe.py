@@ -1,7 +1,5 @@
 """Tests of writing, rotating and reading the event log, and of atomic file writes."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

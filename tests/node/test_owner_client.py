@@ -1,7 +1,5 @@
 """Tests how the owner's commands resolve a member's name for a ban, and a time for a rollback."""
 
-from __future__ import annotations
-
 import json
 import struct
 import time

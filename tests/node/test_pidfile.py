@@ -1,7 +1,5 @@
 """Tests that node.pid identifies a running node, and that a stale file is ignored."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

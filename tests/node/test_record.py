@@ -1,7 +1,5 @@
 """Tests a member's record of its swarm: what it logs of its peers, how that is thinned, and the curves made of it."""
 
-from __future__ import annotations
-
 import io
 import json
 import xml.etree.ElementTree as ET

@@ -1,7 +1,5 @@
 """Tests that nodes cannot connect if they use different update rules (averaging algorithms) or codecs."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

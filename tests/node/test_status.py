@@ -4,8 +4,6 @@ In a report, "heard_s" is the age of a member's status in seconds, and "cut_off_
 has lost contact with.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

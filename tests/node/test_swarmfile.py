@@ -3,8 +3,6 @@
 The file lets a node rejoin its swarm. When the swarm's owner bans a member, the swarm's secret key is replaced.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

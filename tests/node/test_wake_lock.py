@@ -1,7 +1,5 @@
 """A live node keeps its machine awake, except while the run is paused."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 from collections.abc import Iterator

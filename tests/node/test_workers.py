@@ -4,8 +4,6 @@ In an exchange, `PickBlocks` makes the initiator encode an offer, `Respond` make
 and `Apply` makes the initiator apply that answer.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

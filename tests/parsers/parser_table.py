@@ -6,8 +6,6 @@ command of this form, which repeats the failing case:
 python tests/parsers/parser_table.py replay SEED NUMBER NAME
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import io

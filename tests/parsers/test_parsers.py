@@ -1,7 +1,5 @@
 """Fuzzes all parsers. Each must return a value or raise its documented error, and never hang or crash."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ Each mutated input depends only on the parser's name, a seed and a case number. 
 it from these three values.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

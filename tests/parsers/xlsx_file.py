@@ -1,7 +1,5 @@
 """Writes small spreadsheets for tests."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 from string import ascii_uppercase

@@ -1,7 +1,5 @@
 """Tests for keeping the machine awake, with fake Linux desktops on a private D-Bus."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

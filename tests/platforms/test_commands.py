@@ -1,7 +1,5 @@
 """Tests shell quoting and the behaviour of commands on Windows."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that independent training processes ("nodes") on one machine divide its cores among them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

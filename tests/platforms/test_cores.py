@@ -1,7 +1,5 @@
 """Tests the choice of cores on Linux machines whose cores differ in speed."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that files, locks and folders behave the same on all operating systems."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the available cores and memory respect cgroup limits, using fake /proc and /sys files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

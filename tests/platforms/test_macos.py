@@ -3,8 +3,6 @@
 They cover efficiency cores, the low limit on open files, Python without root certificates, and the Makefile.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

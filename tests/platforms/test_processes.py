@@ -1,7 +1,5 @@
 """Tests that starting processes, stopping them and piping to them works the same on all operating systems."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import site

@@ -1,7 +1,5 @@
 """Runs this folder's tests, and a mixed Windows and Linux swarm, with Python for Windows under Wine."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -7,8 +7,6 @@ The first call installs Python for Windows in .venv/wine (1.5 GB). This needs x8
 wine, wine64 and binutils.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -5,8 +5,6 @@ read from them (see `readers.py`). `python -m tests.released.make` creates both 
 were generated for these tests, and protect nothing else.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import lzma

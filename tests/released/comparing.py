@@ -1,7 +1,5 @@
 """Compares JSON with the recorded output of a release. New keys are always allowed."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any

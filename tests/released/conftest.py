@@ -5,8 +5,6 @@ names. If a test here fails, users' files or programs would break: change the co
 tests/swarm/net/test_versions.py covers the wire protocol.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

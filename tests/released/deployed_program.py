@@ -1,7 +1,5 @@
 """An example program that `gossip deploy` runs, which 6c86a28d stops and the current version continues."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

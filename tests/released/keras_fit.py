@@ -4,8 +4,6 @@ Keras fixes its backend when it is imported, so test_keras.py runs this module i
 backup in the working folder, and prints what it has found as JSON.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Resumes a node from the run folder of an earlier release, on a thread of this process."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator

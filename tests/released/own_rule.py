@@ -1,7 +1,5 @@
 """A user's rule and compressor, written against docs/algorithm.md of 0.5.0. They must keep working as they are."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

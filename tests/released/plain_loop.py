@@ -1,7 +1,5 @@
 """An example PyTorch loop that counts with `swarm.range`, which 6c86a28d stops and the current version continues."""
 
-from __future__ import annotations
-
 import copy
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

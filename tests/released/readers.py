@@ -5,8 +5,6 @@ the answer. Each earlier release recorded its answers when its files were create
 current version's answers. When the code moves, a reader follows it. Its answers must stay the same.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -3,8 +3,6 @@
 The released descriptions are in `interface/`. No release has removed anything, so one set of files covers all releases.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator, Sequence

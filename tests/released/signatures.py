@@ -1,7 +1,5 @@
 """Finds breaking changes in a module's names and signatures since the releases that interface/python.json records."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that NumPy and JAX loops resume from an earlier release's files, and that its programs still simulate."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -4,8 +4,6 @@
 that the user docs of a release show.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a Keras script resumes from an earlier release's backup, and that `gossip.keras` keeps its names."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ Each test runs in a copy of the files that the git commit `release` wrote. test_
 need running nodes.
 """
 
-from __future__ import annotations
-
 import json
 import runpy
 import shutil

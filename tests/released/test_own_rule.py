@@ -4,8 +4,6 @@ own_rule.py defines the examples: `Repeating` overrides every method and counts 
 parameter at 0.25, and `Halves` compresses to float16. The last test runs a program that was written for 0.6.0.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

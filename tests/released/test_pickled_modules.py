@@ -4,8 +4,6 @@
 leave their hooks out. A pickled schedule, which names `SwarmReference`, is in the files of 6c86a28d (`plain_loop`).
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.released.archives import STORED

@@ -3,8 +3,6 @@
 Each stored run had two members, which made 250 and 150 of its 1,000 steps before both were killed.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

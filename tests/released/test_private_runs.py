@@ -6,8 +6,6 @@ of dfcc36a8 one of survey.csv, with its columns' patterns. The test parameter `r
 git commit of the gossip version that wrote the files. test_resuming.py resumes the private members.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests that what an earlier release's `gossip run` and `gossip deploy up -- COMMAND` left behind still counts."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tomllib

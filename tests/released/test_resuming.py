@@ -4,8 +4,6 @@
 them. `assert_keys` checks that an output still has its released JSON keys.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 The dashboard is also called the board. Each test runs in a copy of the files that the git commit `release` wrote.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 "medium" and "streamed" are model sizes (see torch_loop.py).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

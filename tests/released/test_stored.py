@@ -4,8 +4,6 @@ A question names a function of readers.py and its arguments, such as "checkpoint
 function's result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import tempfile

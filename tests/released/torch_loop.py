@@ -1,7 +1,5 @@
 """Example PyTorch training loops that earlier releases save and the current version resumes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

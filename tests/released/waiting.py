@@ -1,7 +1,5 @@
 """Waits for something that another thread or process does."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ One trainer sends a part of its model (`offer`), the other averages it and answe
 first applies that answer (`apply`). Together these calls make an `exchange`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossip.node.effect_stages import EffectStages, is_effect_result

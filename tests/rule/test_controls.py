@@ -6,8 +6,6 @@ the number of directions in low-rank averaging. A *period* is the number of step
 ("mixed") once, and the *budget* is the available bandwidth. Members are *distant* if their models are far apart.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests a member's gain and worth, and the measurement of the signal share that they rest on."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """Tests that members on a slow link average where their models are heading, and that nothing else changes."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Offers and answers also carry the matrices' *projections* on these directions, a
 Adam's second moments.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

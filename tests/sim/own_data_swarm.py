@@ -1,7 +1,5 @@
 """Test helper: a simulated group of nodes (a swarm), in which each member trains on its own private tabular data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ gossip/sim/lying_replicas.py describes the attacks. A *replica* is the object th
 node's model.
 """
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Any

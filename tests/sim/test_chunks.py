@@ -4,8 +4,6 @@ With `are_divided`, each training chunk is assigned to one node; otherwise every
 `chunks.held` is a bitmap of the chunks on its disk.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that simulated members with their own data learn the swarm's class shares, and correct for their own."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from own_data_swarm import OwnDataSwarm

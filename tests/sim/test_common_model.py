@@ -3,8 +3,6 @@
 A member's *common model* is its model as it was when last averaged with a peer, without the local steps since then.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

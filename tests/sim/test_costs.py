@@ -1,7 +1,5 @@
 """Tests the model of what steps and exchanges cost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a node can train any model that provides dim, init, loss_and_grad and evaluate on a flat vector."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -4,8 +4,6 @@ A class is *untested* if no remaining member has held-out samples of it. *Retent
 class that no remaining member trains on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

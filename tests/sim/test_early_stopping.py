@@ -5,8 +5,6 @@ members start a *cooldown*, in which the learning rate decays to 0. A member emi
 training.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ A *finding* is a warning to the user. `Kind` selects the code path for small, me
 The *final mean* is the average of the members' models at the end of a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that all members end with the same bits, whatever their links, and whatever happens during the final mean."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

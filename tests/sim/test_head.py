@@ -1,7 +1,5 @@
 """Tests the default settings for training a linear head on pretrained image features, on several simulated nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -3,8 +3,6 @@
 `cut_off_from` is the number of members that an isolated node cannot reach, and 0 otherwise.
 """
 
-from __future__ import annotations
-
 import pytest
 from test_swarm import all_train, describe_swarm, start_swarm
 

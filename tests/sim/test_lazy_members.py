@@ -4,8 +4,6 @@ An *audit* recomputes some of a member's reported losses and one of its gradient
 accusation) or "unclear". gossip/sim/lazy_members.py defines the kinds of cheating members in `FREE_RIDER_TRAINERS`.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import tomllib

@@ -1,7 +1,5 @@
 """Tests that the run's progress belongs to the model: in restarts, with steps of little worth, and against lies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

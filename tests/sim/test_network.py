@@ -1,7 +1,5 @@
 """Tests that the simulated network has the real transport's guarantees, and injects faults on request."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.sim.network import Network, NetworkModel, SimTransport

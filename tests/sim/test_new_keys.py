@@ -4,8 +4,6 @@ Members need the swarm's key to connect, and a newcomer gets it from its ticket.
 have the same list of members.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs simulated nights of spot machines, and checks that they catch bugs in saving and resuming."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the owner's commands spread from one node to the whole swarm, and that forgeries are rejected."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

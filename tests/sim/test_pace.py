@@ -4,8 +4,6 @@
 go unanswered.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from dataclasses import dataclass, replace

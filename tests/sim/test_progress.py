@@ -4,8 +4,6 @@ Each node estimates the progress from its peers' status reports, and derives its
 final averaging is called SETTLING.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

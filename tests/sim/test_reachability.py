@@ -4,8 +4,6 @@ In a *dial-back*, a node asks a peer to connect to its advertised address, to le
 All connections are simulated.
 """
 
-from __future__ import annotations
-
 import pytest
 from test_swarm import all_train, describe_swarm, start_swarm
 

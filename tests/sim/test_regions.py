@@ -3,8 +3,6 @@
 A *region* is a group of nearby hosts, such as a data centre. A host's `Ledger` counts its traffic.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

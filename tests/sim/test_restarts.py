@@ -4,8 +4,6 @@ The event "state_received" marks a finished download, "state_given_up" an abando
 restarted node's decision to download.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

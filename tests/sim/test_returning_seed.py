@@ -1,7 +1,5 @@
 """Tests that the members find their seed again after it has left, although it no longer knows them."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.sim.swarm import SimSwarm

@@ -3,8 +3,6 @@
 A node's *progress* is its estimate of the samples that all members have trained on.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.sim.swarm import SWARM, SimNode, SimSwarm, SwarmSettings

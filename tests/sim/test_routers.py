@@ -4,8 +4,6 @@ A common neighbour *introduces* two nodes by telling each the other's public add
 punching. That works if their routers keep source ports, and fails with random ports.
 """
 
-from __future__ import annotations
-
 import pytest
 from test_swarm import all_train, describe_swarm, linked, start_swarm
 

@@ -4,8 +4,6 @@ With this setting, the learning rate is multiplied by a `rate_scale` that grows 
 exchanges are rare or the weights move fast.
 """
 
-from __future__ import annotations
-
 import statistics
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ A *workload* is what the simulated nodes compute: real training, a cheap quadrat
 `survivors` lists the nodes that ended with a model.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

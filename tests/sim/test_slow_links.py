@@ -4,8 +4,6 @@ A node emits the event "settling" when the final averaging starts. A "finding" e
 observation ("saw") and advice ("try").
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

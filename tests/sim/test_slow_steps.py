@@ -5,8 +5,6 @@ Their information about each other is up to STALENESS_S old, so any count may al
 time.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 After every event, the simulator also checks that no donor serves more newcomers than its limit.
 """
 
-from __future__ import annotations
-
 import statistics
 from typing import Any
 

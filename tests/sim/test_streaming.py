@@ -1,7 +1,5 @@
 """Tests how much of a link a streamed model's exchanges use, in the simulator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ With `has_local_holdout`, each member has its own private data, and pauses if it
 "settling" when the final averaging starts.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.sim.machine import IdleWorkers, Machine, Timing

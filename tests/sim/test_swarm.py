@@ -5,8 +5,6 @@ node's *view* is its list of members, and its *ledger* counts its traffic. `Phas
 the last step.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -1,7 +1,5 @@
 """End-to-end training tests with the real node, trainer and codecs on a simulated network."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any, Literal

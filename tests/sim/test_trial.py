@@ -5,8 +5,6 @@ A *trial* (gossip/sim/trial.py) simulates a few nodes under random faults, and c
 to compute the *final mean*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that nodes whose speeds differ tenfold neither wait for each other nor lose accuracy."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Tests the simulator's virtual clock and event queue."""
 
-from __future__ import annotations
-
 from gossip.sim.world import World
 
 

@@ -4,8 +4,6 @@ The "core" is gossip/swarm/protocol. It must be deterministic and free of I/O, s
 nodes and in the simulator.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -4,8 +4,6 @@ Two nodes, i and j, average one block of 256 weights. Node i sends an "offer" wi
 its own weights and sends that update back as the "answer", which i subtracts.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that the README stays short, the manual's index is complete, and the generated reference is up to date."""
 
-from __future__ import annotations
-
 import re
 
 import code_reference

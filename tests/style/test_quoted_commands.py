@@ -1,7 +1,5 @@
 """Tests that every command and option quoted in the manual exists."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Counts the words in the repository's Markdown, excluding generated text. Run this file for a count per page."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests a run's description: what programs and experiments put into it, and what a peer's text may be."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

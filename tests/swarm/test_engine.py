@@ -3,8 +3,6 @@
 The engine parses incoming messages for a node, and executes the *effects* (requests for I/O) that the node returns.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

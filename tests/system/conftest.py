@@ -1,7 +1,5 @@
 """Fixtures that start processes, end them, and show their last events when a test fails."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ server, and /proc shows this file as the command. The nodes of `gossip train` an
 forks of the server too. Other subprocesses of a command are new interpreters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Lets a test decide how many steps its nodes make, so that no node runs ahead or is left behind."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

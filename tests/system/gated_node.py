@@ -3,8 +3,6 @@
 Use it as a prefix of the usual command line, or of another prefix: gated_node.py FOLDER PYTHON -m gossip node ...
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

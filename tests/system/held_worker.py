@@ -4,8 +4,6 @@ Use it as a prefix of the usual command line: held_worker.py RATES PYTHON -m gos
 RATES lists the learning rates of the held trials, separated by commas.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -5,8 +5,6 @@ processes. The fixed rate also determines how many samples the run needs to last
 "calm" means never killed. An incarnation is one process of the killed node, from a start to the next kill.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import random

@@ -8,8 +8,6 @@ folder. With --others it is part of a swarm, which it must find again (`kill_in_
 object, and fails if a checkpoint does not load or more than one checkpoint interval of training is lost.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

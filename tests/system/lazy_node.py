@@ -6,8 +6,6 @@ tests in tests/sim/test_lazy_members.py cover.
 Use it as a prefix of the usual command line: lazy_node.py PYTHON -m gossip node ...
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import replace

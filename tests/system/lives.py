@@ -1,7 +1,5 @@
 """Helpers that kill a node with SIGKILL, restart it from its run folder, and check each restart."""
 
-from __future__ import annotations
-
 import json
 import random
 import statistics

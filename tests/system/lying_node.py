@@ -3,8 +3,6 @@
 Use it as a prefix of the usual command line: lying_node.py PYTHON -m gossip node ...
 """
 
-from __future__ import annotations
-
 import sys
 
 from gossip.__main__ import main

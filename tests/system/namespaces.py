@@ -1,7 +1,5 @@
 """Test helpers that simulate machines with network namespaces, joined by a veth pair or a bridge."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

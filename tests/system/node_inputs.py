@@ -1,7 +1,5 @@
 """Experiment files and images for tests that start real nodes, and the types of their fixtures."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Use it as a prefix of the usual command line: other_constants.py JSON PYTHON -m gossip ...
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

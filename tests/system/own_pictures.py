@@ -1,7 +1,5 @@
 """Generates folders of small single-colour images, as local training data that a model learns in seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

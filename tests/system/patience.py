@@ -5,8 +5,6 @@ kept training meanwhile, which can end a short run. With these settings, peers w
 that it has reported. A crash is still detected in the usual time, because it breaks the member's connections.
 """
 
-from __future__ import annotations
-
 import zmq
 from pytest import MonkeyPatch
 

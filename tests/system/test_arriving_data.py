@@ -3,8 +3,6 @@
 A node logs "chunks_dealt" when it is assigned its share of the chunks.
 """
 
-from __future__ import annotations
-
 import functools
 import http.server
 import shutil

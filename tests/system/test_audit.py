@@ -3,8 +3,6 @@
 An audit's verdict is "sound", "unsound" or "unclear".
 """
 
-from __future__ import annotations
-
 import pytest
 from lazy_node import LAZY
 from node_inputs import Start, WriteSpec

@@ -3,8 +3,6 @@
 `gossip simulate --bad` runs the same scenario in simulation.
 """
 
-from __future__ import annotations
-
 import statistics
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the control buttons of the web dashboard, `gossip board`, on a running node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 tests/sim/test_pace.py checks in simulation how much of the allowed bandwidth is used.
 """
 
-from __future__ import annotations
-
 import time
 
 import pytest

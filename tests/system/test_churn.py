@@ -1,7 +1,5 @@
 """Tests that a swarm keeps training while nodes join, are killed or diverge."""
 
-from __future__ import annotations
-
 import statistics
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that everything `gossip demo` reports really happened."""
 
-from __future__ import annotations
-
 import re
 import xml.etree.ElementTree as ET
 from pathlib import Path

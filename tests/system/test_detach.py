@@ -1,7 +1,5 @@
 """Tests starting a node in the background with --detach, and stopping it by its run folder."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests publishing a training run in a directory (a public list of runs), and joining the run from its entry."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -4,8 +4,6 @@ In the findings, "dial" is a TCP connection to a member, "hello" is the handshak
 back" is the member's connection to this machine.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import time

@@ -3,8 +3,6 @@
 A node logs "exchange_mixed" after an exchange.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Tests that a live benchmark in network namespaces cleans up after Ctrl-C."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

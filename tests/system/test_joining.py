@@ -1,7 +1,5 @@
 """Tests that a joining node gets the model even if a peer that serves it dies or sends corrupt weights."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

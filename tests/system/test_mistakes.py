@@ -1,7 +1,5 @@
 """Tests that each user mistake results in a one-line error that says what to do."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

@@ -1,7 +1,5 @@
 """Tests two machines in network namespaces: the tutorial's commands, and the accuracy of the byte counts."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

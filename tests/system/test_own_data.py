@@ -1,7 +1,5 @@
 """Tests training on a user's folder of images with one command, and using the resulting model."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -4,8 +4,6 @@ By default, the first node creates the owner's key. In a status report, "when" i
 if the report comes from the run folder. In a command's reply, "missing" lists the members that did not confirm it.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -5,8 +5,6 @@ A node logs "exchange_mixed" after an exchange.
 tests/sim/test_swarm.py checks in simulation how quickly nodes detect these failures.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 

@@ -3,8 +3,6 @@
 A node's incarnation number counts its restarts. A node logs "exchange_mixed" after an exchange.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests retraining a model's last layer in a swarm in which one member lacks the initial model file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

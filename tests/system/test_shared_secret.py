@@ -1,7 +1,5 @@
 """Tests runs whose nodes join with a shared secret and an address, as containers and batch jobs do."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import socket

@@ -3,8 +3,6 @@
 The launcher is the `gossip train` process, which starts several nodes. A node logs "exchange_mixed" after an exchange.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that garbage from an unauthorized client neither stops a node's training nor keeps new members out."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

@@ -1,7 +1,5 @@
 """Tests `gossip sweep` with real processes: finished trials survive any interruption, and no worker is left."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests output on a real terminal: tables fit its width, and the cursor is restored."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

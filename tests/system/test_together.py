@@ -1,7 +1,5 @@
 """Tests runs in which several members train one model, each on its own local images or table."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 

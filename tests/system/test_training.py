@@ -3,8 +3,6 @@
 "accuracy_alone_max" is the best accuracy of a baseline that trains on one node's data without any averaging.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

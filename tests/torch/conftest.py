@@ -1,7 +1,5 @@
 """Fixtures for the PyTorch tests. These run in one xdist group, so that large packages are imported only once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ Importing PyTorch, transformers and Lightning takes longer than a test's trainin
 forked instead, because it has threads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

@@ -3,8 +3,6 @@
 The members must be patient (tests/system/patience.py).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A small regression model and training helpers, for tests that run several swarm members in one process."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

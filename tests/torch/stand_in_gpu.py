@@ -7,8 +7,6 @@ or changed too early. A non-blocking download holds NaN until it has been waited
 An upload is a copy from the CPU to the device, and a download is a copy back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

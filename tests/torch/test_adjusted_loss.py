@@ -1,7 +1,5 @@
 """Tests the loss with which a PyTorch loop corrects for its class shares."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

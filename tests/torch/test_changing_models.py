@@ -1,7 +1,5 @@
 """Tests training loops that unfreeze layers, use several optimizers, or have buffers. Skipped without PyTorch."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests which model a restarted PyTorch program continues from: the run folder's, its own, or the swarm's."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that PyTorch members weigh as their data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

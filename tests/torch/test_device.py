@@ -6,8 +6,6 @@ Smaller models are averaged through a CPU copy, the mirror, which is synced in b
 many values, made of a few random projections. "Squares" are Adam's second moments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import queue

@@ -1,7 +1,5 @@
 """Runs each script in examples/ for a few steps. Skipped where PyTorch is not installed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

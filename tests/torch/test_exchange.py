@@ -4,8 +4,6 @@ A `Replica` is one member's side of an exchange. Its `DeviceStore` reads and wri
 model's tensors, in blocks of 256 values. The `new_*` fixtures make the imported tests use such a store.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -4,8 +4,6 @@ A fingerprint summarises a model's settings and frozen weights. The argument `sa
 that must be equal on all members.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the integration with Hugging Face's Trainer, Accelerate and Lightning. Skipped where these are missing."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

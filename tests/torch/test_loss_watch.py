@@ -1,7 +1,5 @@
 """Tests that the loss which gossip finds in `backward` is the one that the loop would print."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whatever is pickled or copied inside the `with` block is free of gossip. Skipped without PyTorch."""
 
-from __future__ import annotations
-
 import copy
 import io
 import pickle

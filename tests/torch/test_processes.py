@@ -1,7 +1,5 @@
 """Tests swarm members that consist of several processes: DistributedDataParallel ranks, or DataLoader workers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ The members of a swarm switch it on when their data are non-IID. Its strength ra
 (outputs as if normalised with the running statistics). It works by replacing a layer's class with a subclass.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 import time

@@ -3,8 +3,6 @@
 The tests are skipped without PyTorch.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 from pathlib import Path

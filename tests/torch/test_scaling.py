@@ -1,7 +1,5 @@
 """Tests that a user's own loop gets its recipe's model in a swarm. Skipped where PyTorch is not installed."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

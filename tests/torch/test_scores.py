@@ -1,7 +1,5 @@
 """Tests that members with different validation data get one score, and that their trainers decide alike."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

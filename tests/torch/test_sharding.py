@@ -1,7 +1,5 @@
 """Tests that sharding keeps the batches and groups of a custom sampler intact."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -3,8 +3,6 @@
 A swarm with a single member has no peer to average with, so training in it must exactly match ordinary training.
 """
 
-from __future__ import annotations
-
 import random
 import warnings
 from contextlib import nullcontext

@@ -4,8 +4,6 @@ Small, medium and very large ("streamed") models are averaged by different code,
 covered. `run.moments()` returns the swarm's metrics at successive points in time.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 A copied model is averaged through a CPU copy.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Iterator

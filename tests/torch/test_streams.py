@@ -1,7 +1,5 @@
 """Tests that live members divide streams. They take turns on one thread, and wait for each other's claims."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator

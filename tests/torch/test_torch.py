@@ -3,8 +3,6 @@
 Exchanges change a flat CPU copy of the model, the mirror, which is synced with the tensors in buckets.
 """
 
-from __future__ import annotations
-
 import itertools
 import socket
 import threading

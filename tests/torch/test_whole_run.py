@@ -1,7 +1,5 @@
 """Tests that a member trains until the swarm's run ends, even with a small dataset or after a restart."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ There are three cases. The accuracy may be local ("own_copies"): each node teste
 classes may be untested. Or the node may have been cut off from the other nodes (the swarm).
 """
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

@@ -4,8 +4,6 @@ A launcher is a process that starts local nodes and reads their events. An accur
 the node has not been evaluated yet.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import math

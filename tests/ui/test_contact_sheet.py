@@ -1,7 +1,5 @@
 """Tests contact sheets (grids of sample images): sampling, captions, and class names in any writing system."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the plot of a learning-rate range test is valid SVG for any losses."""
 
-from __future__ import annotations
-
 import xml.etree.ElementTree as ElementTree
 
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Tests the table and summary lines of `gossip status` on narrow and wide terminals."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that commands handle any standard output without a traceback: other encodings, closed pipes, full disks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests the summary that is printed after a run."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests concurrent atomic writes. tests/node/test_observe.py and tests/node/test_checkpoint.py cover disk failures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

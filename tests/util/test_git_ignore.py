@@ -1,7 +1,5 @@
 """git adds no key that gossip has written, and still adds the user's own files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

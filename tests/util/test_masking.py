@@ -1,7 +1,5 @@
 """A command that is shown to others keeps its settings, and loses its passwords."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.platforms import shell

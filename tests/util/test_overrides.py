@@ -1,7 +1,5 @@
 """Tests overriding settings by name. A misspelled name must raise an error instead of being ignored."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

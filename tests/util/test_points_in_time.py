@@ -1,7 +1,5 @@
 """Tests for parsing and formatting points in time."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests reading text files as editors, shells and email programs save them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for parsing and formatting quantities with units."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.errors import SpecError

@@ -1,7 +1,5 @@
 """Tests HTTPS requests. Proxies and redirects are tested with downloads and with the directory's client."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 import subprocess

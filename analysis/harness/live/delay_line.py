@@ -5,8 +5,6 @@ The simulated networks use this program because some Linux kernels lack the nete
 python analysis/harness/live/delay_line.py DEVICE SECONDS
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

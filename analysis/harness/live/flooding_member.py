@@ -5,8 +5,6 @@ disconnects it. At the end it prints one line of JSON: the connections opened ("
 accepted ("welcomes"), and the bytes passed to ZeroMQ.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

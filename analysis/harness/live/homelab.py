@@ -8,8 +8,6 @@ No interface connects the simulated network (the lab) to this machine, so no pac
 are from public ranges, because miniupnpd and `ipaddress` treat the ranges reserved for documentation as private.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

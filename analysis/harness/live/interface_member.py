@@ -4,8 +4,6 @@ All interfaces get the same initial weights, optimizer and cosine schedule. The 
 writes its steps' times and its result into its folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -3,8 +3,6 @@
 Each process is wrapped in a `GossipProcess`, which reads a node's events and waits for them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Simulates machines on one switch by network namespaces, each with a link of its own. Needs Linux and root."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -6,8 +6,6 @@ Use it as a command prefix: `GossipProcess(prefix=PACED)`. Requests to the train
 would for a slow step. $PACED_STEP_S overrides the sleep's duration.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Test helpers that start real `gossip` processes, and wait for their events instead of sleeping."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 The members share a secret, so each returns with the same command, even with an empty disk.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

@@ -4,8 +4,6 @@ Each runs under `gossip run`, sleeps in its steps, and prints a line of JSON bef
 digest and loss. With a `checkpoint` path, it also saves by itself, and resumes from that file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time

@@ -1,7 +1,5 @@
 """Runs PyTorch training loops as the members of a live swarm, each in its own process."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Passes an experiment's MLP and shards to PyTorch processes, so that they start as gossip's own nodes do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

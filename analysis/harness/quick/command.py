@@ -8,8 +8,6 @@
 Unchanged code repeats every figure exactly on the same kind of processor. The exit status is 1 if a task could not run.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import sys

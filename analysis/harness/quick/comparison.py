@@ -1,7 +1,5 @@
 """Compares the figures of new runs with the recorded ones of the same seeds, and formats the result."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Each function imports its task when it is called, so that the tasks of the built-in trainer run without PyTorch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs one host of the race as `gossip node`, with the built-in trainer slowed down to the host's step time."""
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Installs each rival package into a virtual environment of its own, since their requirements conflict."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -4,8 +4,6 @@ This uses `start_server` and `start_client`, which keep one gRPC stream open. Fl
 SuperNodes instead, but they poll for messages and start a process for each round, which is slower in rounds of seconds.
 """
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

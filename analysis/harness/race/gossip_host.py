@@ -1,7 +1,5 @@
 """Runs one host of the race with gossip's PyTorch interface, at its default settings."""
 
-from __future__ import annotations
-
 from gossip.swarm.mixing.warmup import warm_up
 from harness.live.torch_members import join
 from harness.race.host import Settings, wait_for_message, write_message

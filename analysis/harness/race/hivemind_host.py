@@ -4,8 +4,6 @@ hivemind's default timeouts suit rounds of a minute on the internet, so they are
 Its uniform 8-bit compression is not used, because it clips the largest weights in every round.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from unittest import mock

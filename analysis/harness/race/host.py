@@ -4,8 +4,6 @@ Hosts communicate with the runner through files in their common working director
 traffic of the tool being measured.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from pathlib import Path

@@ -6,8 +6,6 @@ If each host imported PyTorch by itself, starting a race would take as long as r
 first host does, which tells the runner of a failed start. The other hosts continue.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The PyTorch model, optimizer and training step that all tools use in the race."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

@@ -4,8 +4,6 @@ Each host runs the elastic agent of `torchrun`, which restarts all workers when 
 its worker, so a restart costs no imports. The parameters are in shared memory, so a restart loses no steps either.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

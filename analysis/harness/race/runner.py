@@ -4,8 +4,6 @@ Four hosts train an MLP on MNIST, each in a network namespace with 10 mbit/s in 
 all hosts are connected. It ends when every living host has held a model that reaches the target accuracy.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

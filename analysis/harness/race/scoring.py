@@ -1,7 +1,5 @@
 """Decides from the hosts' records when they reached the target accuracy, and for how long they stalled."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -5,8 +5,6 @@ sends the compressed difference between its model and that model's public copy, 
 copies. Neighbours wait for each other.
 """
 
-from __future__ import annotations
-
 from harness.rivals.packing import Packing
 from harness.rivals.swarm import Node, NodeCoroutine
 

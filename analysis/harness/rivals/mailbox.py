@@ -5,8 +5,6 @@ A message is split into payloads of at most the size that real nodes send, each 
 message for it is sent.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator

@@ -4,8 +4,6 @@
 "diloco4" that updates are quantised to 4 bits.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

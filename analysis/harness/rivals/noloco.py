@@ -7,8 +7,6 @@ partner's slow weights then cancel out of the update, so only its trained model 
 other.
 """
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

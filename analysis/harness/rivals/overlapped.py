@@ -5,8 +5,6 @@ busy and an update is late by only its own time on the link. When a fragment's m
 has learnt since it sent, as in Delayed Gradient Averaging (Zhu et al., NeurIPS 2021).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

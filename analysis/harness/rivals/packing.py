@@ -6,8 +6,6 @@ A packing is a pair of functions. `pack` turns float32[n] into bytes. `unpack` t
 approximation of the vector, float32[n].
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ This follows AD-PSGD (Lian et al. 2018, arXiv 1710.06952). The peer moves its mo
 even if it has trained in the meantime. The exchange therefore preserves the sum of the two models.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.errors import SpecError

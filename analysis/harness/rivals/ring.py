@@ -4,8 +4,6 @@ A first pass around the ring adds up the vectors segment by segment, and a secon
 Yuan 2009). So each node sends 2 (n - 1) / n of a vector, however many nodes there are.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from harness.rivals.packing import Packing

@@ -8,8 +8,6 @@ After each round, the members average their updates, and an outer optimizer appl
     SparseLoCo (arXiv 2508.15706)                                the compression of sparse_loco.py, and error feedback
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

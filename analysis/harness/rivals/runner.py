@@ -1,7 +1,5 @@
 """Runs one baseline method in the simulator, and returns each node's accuracy and traffic."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -5,8 +5,6 @@ has a fixed length within about half a bit per index of the optimum. The rest of
 (error feedback). A `Packing` is a pair of functions that compress and decompress a vector.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from functools import partial
 

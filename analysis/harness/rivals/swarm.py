@@ -7,8 +7,6 @@ The simulation favours these methods in two ways. Work between two yields takes 
 is lost, no link breaks, and no node is killed, cut off or behind a firewall. Most methods would otherwise deadlock.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import random

@@ -4,8 +4,6 @@ Batches, model, optimizer and learning-rate schedule are the same as in gossip's
 computing and applying the gradient, because some methods average the gradients in between.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -4,8 +4,6 @@ A *case* holds the arguments of one cell. A `Row` is the stored result of one ca
 the measured metrics. The horizontal entries of the printed table are called *lines*, to tell them from these rows.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Plots seconds against megabytes in the `race` benchmark, for gossip under upload caps and for the rivals."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from typing import TYPE_CHECKING, Any

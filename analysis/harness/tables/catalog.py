@@ -1,7 +1,5 @@
 """Lists the tables of RESULTS.md: their lines, their columns, and how their cells are tuned."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from gossip.sim.bad_members import ATTACKS

@@ -1,7 +1,5 @@
 """Plots the learning curves that are stored with a benchmark's results. A stored *row* is the result of one run."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from harness.plots import new_figure

@@ -1,7 +1,5 @@
 """Computes the figures that a table shows but no run stores. Each function gets one row and all rows of its table."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 A stored *row* is the result of one run, and its *figures* are its metrics. A *line* is a row of a Markdown table.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

@@ -1,7 +1,5 @@
 """Plots accuracy against bytes sent, with one curve for each family of training methods."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Draws README's picture: the loss and the time of `small-gpt` by the number of members, beside the best rival."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Plots the `race` benchmark: each method's seconds and megabytes to the target accuracy, in each scenario."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from typing import TYPE_CHECKING

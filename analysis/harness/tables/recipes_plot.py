@@ -1,7 +1,5 @@
 """Plots the tables of untuned recipes, with a panel for each recipe. A dot is a median, and a line its range."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A rival's rows do not go stale with gossip's version, but with the rival's revis
 figures may change: with its code, its task, or the trainer and optimizer that it shares with gossip.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Stores the raw results of benchmark runs, with the version and the machine that produced them."""
 
-from __future__ import annotations
-
 import platform
 import re
 from collections.abc import Iterable

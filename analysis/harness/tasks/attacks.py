@@ -1,7 +1,5 @@
 """Simulates members that train as in bytes_to_accuracy.py, while some of them attack: `run.py attacks`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import ExitStack

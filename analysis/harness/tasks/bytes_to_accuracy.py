@@ -16,8 +16,6 @@ With "gossip", each node decides how often it averages with a peer, and how much
 node averages half of the model every 8 steps. harness/rivals/methods.py explains the other names.
 """
 
-from __future__ import annotations
-
 import re
 import statistics
 import tempfile

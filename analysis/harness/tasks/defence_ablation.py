@@ -1,7 +1,5 @@
 """Lists the defence's heuristics, and simulates attacks with one of them off, for bench/ablation.py."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -16,8 +16,6 @@ otherwise. `accuracy` is the lowest accuracy among the other members.
                 join within 50 steps; second: it is the second member, and the last joins after a third of the run
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 from unittest import mock

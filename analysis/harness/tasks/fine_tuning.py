@@ -3,8 +3,6 @@
 Each member has a different text.
 """
 
-from __future__ import annotations
-
 import os
 import pydoc_data.topics
 import time

@@ -3,8 +3,6 @@
 There are four texts: Shakespeare, and the source, the manual and the C headers of the running Python installation.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sysconfig

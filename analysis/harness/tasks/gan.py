@@ -4,8 +4,6 @@ The task is the usual test for mode collapse (Metz et al. 2017, unrolled GANs). 
 overshoot, so it shows side effects of the update rule that a classifier hides.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import softplus

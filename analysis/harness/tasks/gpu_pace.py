@@ -1,7 +1,5 @@
 """Runs two live members with a large model at a GPU's pace. bench/gpu_pace.py explains the figures."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

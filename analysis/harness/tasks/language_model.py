@@ -1,7 +1,5 @@
 """Fine-tunes distilgpt2 with LoRA on three different texts: in a simulated swarm, pooled, or on one text alone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import gossip.torch

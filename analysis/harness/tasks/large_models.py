@@ -4,8 +4,6 @@ Each member is a process with one thread in a network namespace, so this needs r
 the plain training loop before it joins and after it has left, at a learning rate of 0.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import time

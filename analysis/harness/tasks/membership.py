@@ -4,8 +4,6 @@ The swarm is simulated without training. All nodes know each other, and each sta
 message takes 10 ms.
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 import sys

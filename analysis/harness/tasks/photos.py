@@ -1,7 +1,5 @@
 """Unpacks and divides the photos of Caltech-101, for the benchmarks of pretrained backbones and of privacy."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -3,8 +3,6 @@
 Importing this adds its recipes to those of recipes/runner.py, so that they can be simulated.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Trains a head on a pretrained backbone with Caltech-101, on one node and in simulated swarms: `run.py photos`."""
 
-from __future__ import annotations
-
 import shutil
 import statistics
 import sys

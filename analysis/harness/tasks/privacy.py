@@ -17,8 +17,6 @@ Data are read and released as by `gossip node`, and swarms are simulated. The pr
 so repeated runs differ.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -9,8 +9,6 @@ writing result.json, with its "quality", the name of that "metric", and the SHA-
     pip install trl peft sentence-transformers datasets diffusers lightning keras tensorflow ultralytics
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

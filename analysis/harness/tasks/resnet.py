@@ -1,7 +1,5 @@
 """Trains ResNet-20 on CIFAR-10 with the shipped experiment, on simulated nodes with links of 10 mbit/s."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Sequence
 from functools import partial

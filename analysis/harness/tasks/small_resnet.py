@@ -1,7 +1,5 @@
 """Trains a small residual network on CIFAR-10 with eight simulated nodes, as a stand-in for the run of ResNet-20."""
 
-from __future__ import annotations
-
 import gossip
 from gossip.rule import Rule
 from harness import CHECKOUT

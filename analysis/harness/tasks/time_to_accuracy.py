@@ -5,8 +5,6 @@ measured with the average of the nodes' models on all held-out samples, averaged
 command line.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

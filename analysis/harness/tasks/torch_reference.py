@@ -3,8 +3,6 @@
 `gossip` itself does not need PyTorch. If it is missing, importing this module exits with a hint on how to install it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -14,8 +14,6 @@ limit is looser, because float32 rounding can flip the sign of a ReLU's input ne
 causes a larger error than all other rounding together, but a wrong ReLU mask would still exceed the limit.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import shutil

@@ -10,8 +10,6 @@ copy, and the split that gossip has chosen. If gossip weights the classes, so do
 balanced accuracy.
 """
 
-from __future__ import annotations
-
 import tempfile
 import warnings
 from pathlib import Path

@@ -6,8 +6,6 @@ The key is part of the URL that `gossip board` prints, and the browser stores it
 the board, but they can neither read its responses nor send the header that state-changing requests require.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import hmac

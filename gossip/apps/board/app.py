@@ -1,7 +1,5 @@
 """The server of the web dashboard ("board"), which sends data from run folders and the job queue to the browser."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -5,8 +5,6 @@ points that are newer than the ones they hold. Weights & Biases receives the who
 export.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import shutil

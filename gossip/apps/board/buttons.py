@@ -1,7 +1,5 @@
 """Sends a command to a run's nodes when the user clicks a button in the web dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 Loading happens in the background, so that no request blocks while weights are downloaded.
 """
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future, wait
 

@@ -1,7 +1,5 @@
 """Reads the end of what a run has printed. No ticket or token leaves this module."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

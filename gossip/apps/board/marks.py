@@ -1,7 +1,5 @@
 """Stores what a page has changed of a run's tags and note, and keeps what other pages have changed meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

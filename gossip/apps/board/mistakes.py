@@ -5,8 +5,6 @@ Only one evaluation runs at a time, on one core and at low priority, so that it 
 machine.
 """
 
-from __future__ import annotations
-
 import base64
 import sys
 import threading

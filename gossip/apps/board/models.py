@@ -1,7 +1,5 @@
 """Serialises trained models as JSON, so that the browser can run them."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 Until then, the members' logs have everything. Pages never wait for the network: they get the last answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

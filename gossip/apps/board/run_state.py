@@ -4,8 +4,6 @@ In the JSON that the browser receives, a "figure" is a metric, and "moments" are
 timeline, such as a node's failure or a command.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import math

@@ -1,7 +1,5 @@
 """Keeps the histories of all folders of one run current, without reading more than a page can wait for."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

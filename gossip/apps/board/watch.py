@@ -4,8 +4,6 @@ Notifications are sent with Apprise, which identifies each email, chat or phone 
 https://github.com/caronc/apprise for the formats.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 openapi.json, beside this file, describes the requests and responses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hmac

@@ -1,7 +1,5 @@
 """Chooses the publicly listed training run that would gain most from one more machine."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from operator import attrgetter

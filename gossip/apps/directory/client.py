@@ -3,8 +3,6 @@
 Entries without a valid signature are rejected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import io

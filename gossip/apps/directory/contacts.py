@@ -7,8 +7,6 @@ alter the listing that the run's owner has signed, and a joining node checks the
 against that listing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated
 

@@ -4,8 +4,6 @@ The signature covers every other field, so an entry can be mirrored anywhere. Un
 preserved and verified too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from typing import Annotated, Any

@@ -3,8 +3,6 @@
 The page's Content-Security-Policy allows only page.js, by its hash.
 """
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64encode
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Publishes a run's settings and current progress in directories."""
 
-from __future__ import annotations
-
 import ipaddress
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Exports a directory of runs as a static website: an HTML page, a JSON list, and each run's settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

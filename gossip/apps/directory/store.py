@@ -3,8 +3,6 @@
 A *.json file holds one entry. A file named `list` holds many, in the format that directory servers return.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -5,8 +5,6 @@ With every backend, a local process represents the command: it relays the output
 A job's supervisor is the process that starts the job's command and records its result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

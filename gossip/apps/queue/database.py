@@ -4,8 +4,6 @@ A write-ahead log does not work over a network (sqlite.org/wal.html), so a rollb
 locks serialise access. On file systems without them, such as some Lustre mounts, we use our own lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3

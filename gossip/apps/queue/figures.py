@@ -3,8 +3,6 @@
 Ambiguous values are skipped, because a gap in a curve is better than a wrong point.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Saves a queued job's output, and writes the metrics that it prints to the run's event log."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

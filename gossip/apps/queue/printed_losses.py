@@ -5,8 +5,6 @@ like a GAN's. So only two clear failures are reported: a loss that stays NaN or 
 not recover.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import deque

@@ -6,8 +6,6 @@ A job's supervisor is the process that starts the job's command and records its 
 supervisor has died, and open if it is unfinished or still holds resources.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

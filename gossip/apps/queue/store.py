@@ -6,8 +6,6 @@ as running. After a crash, a job therefore either never ran and is requeued, or 
 A job's supervisor is the process that starts the job's command and records its result.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

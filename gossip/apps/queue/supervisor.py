@@ -4,8 +4,6 @@ The job's command cannot outlive this process, and only this process records its
 saved in output.log, and the metrics in it are logged so that the dashboard can plot them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

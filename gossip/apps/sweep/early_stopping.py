@@ -6,8 +6,6 @@ can stop a trial that would have won: a low learning rate, for example, lags beh
 I/O.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Sequence
 

@@ -7,8 +7,6 @@ time in a folder.
 A point is one combination of hyperparameter values, and a trial trains one point with one random seed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from pathlib import Path

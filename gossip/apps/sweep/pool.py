@@ -4,8 +4,6 @@ It only manages processes and messages; sweep.py schedules the trials. Workers e
 (process/attached.py).
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Writes ("promotes") a trial's hyperparameters into the swept experiment file, keeping the file's comments."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tomllib

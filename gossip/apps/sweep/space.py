@@ -4,8 +4,6 @@
 of lists. A random search draws from lists, and log-uniformly from ranges.
 """
 
-from __future__ import annotations
-
 import difflib
 import itertools
 import math

@@ -3,8 +3,6 @@
 A point is one combination of hyperparameter values, and a trial trains one point with one random seed.
 """
 
-from __future__ import annotations
-
 import signal
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -12,8 +12,6 @@ A sweep file is TOML:
     train.batch = "16..256" # a range, to be drawn from
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Mapping
 from dataclasses import dataclass

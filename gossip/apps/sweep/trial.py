@@ -6,8 +6,6 @@ The setting `data.sample` selects a random subset of the training data, such as 
 the length of training: the total number of samples processed.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

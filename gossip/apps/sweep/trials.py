@@ -4,8 +4,6 @@ A point is one combination of hyperparameter values, and a trial trains one poin
 `data.sample` selects a subset of the training data, and `train.samples` is the total number of samples to process.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Mapping

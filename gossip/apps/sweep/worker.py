@@ -5,8 +5,6 @@ or {"give_up": key} to stop the current trial. It writes one line per evaluation
 standard input closes, the process exits immediately, because it has nothing to save.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import queue

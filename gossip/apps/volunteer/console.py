@@ -3,8 +3,6 @@
 On a terminal, a single line is updated in place. Otherwise a new line is printed whenever the state changes.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

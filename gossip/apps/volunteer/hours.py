@@ -1,7 +1,5 @@
 """Parses the daily time window in which `gossip volunteer` may train, such as 22-7 for 22:00 to 07:00."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from datetime import datetime, time

@@ -1,7 +1,5 @@
 """Starts a volunteer's training process ("node") at the lowest priority, reads its events, and stops it."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

@@ -1,7 +1,5 @@
 """Saves the status line of `gossip volunteer` in a file, so that the web dashboard can show it."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

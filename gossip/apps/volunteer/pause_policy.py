@@ -1,7 +1,5 @@
 """Decides when a volunteer has to pause, and until when."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime

@@ -3,8 +3,6 @@
 Each check reads files or calls D-Bus, and returns None if this machine does not report the answer.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ Several sources are queried (terminals, GNOME, Wayland, X11 and logind), because
 machine. Each returns the seconds since the last input, or None if it is unavailable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

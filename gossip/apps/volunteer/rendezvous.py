@@ -3,8 +3,6 @@
 The members whose addresses are in a ticket may leave, so nodes also report their current addresses to the directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Lists the runs that a volunteer can join, chooses one, and remembers the ones it has joined."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

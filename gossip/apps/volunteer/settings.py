@@ -1,7 +1,5 @@
 """A volunteer's settings: read from options, and saved for the service that --install creates."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

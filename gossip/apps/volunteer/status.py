@@ -1,7 +1,5 @@
 """Formats the status of `gossip volunteer`, which donates spare compute to training runs, as text or JSON."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 

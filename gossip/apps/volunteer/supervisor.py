@@ -3,8 +3,6 @@
 The command is given either a directory, or the ticket of a single run.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import threading

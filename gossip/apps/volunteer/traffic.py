@@ -1,7 +1,5 @@
 """Counts the network traffic of `gossip volunteer` across restarts, so that a daily or monthly cap can be enforced."""
 
-from __future__ import annotations
-
 import calendar
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ Implements only the part of the wire format that ext-idle-notify-v1 needs. Messa
 byte order, and begin with an object id, a length and an opcode.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Queries an X server for the time since the last input, through its MIT-SCREEN-SAVER extension."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

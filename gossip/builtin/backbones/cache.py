@@ -4,8 +4,6 @@ Each photo has its own cache file, named by the hash of its content. So processe
 system, and an interrupted process loses only the photos that it was working on.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -4,8 +4,6 @@ To add one, add an entry to BACKBONES, and a module with a class that implements
 `gossip export` it also needs a graph: see `onnx_graph`.
 """
 
-from __future__ import annotations
-
 import difflib
 from dataclasses import dataclass
 

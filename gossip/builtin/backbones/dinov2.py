@@ -1,7 +1,5 @@
 """The forward pass of DINOv2-small: the class token after the last layer normalisation."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -3,8 +3,6 @@
 A node's first input is the previous node's output, unless `read` names another tensor.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

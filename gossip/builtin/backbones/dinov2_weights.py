@@ -1,7 +1,5 @@
 """The weights of DINOv2-small (Oquab et al. 2023), prepared for images of 224 pixels."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

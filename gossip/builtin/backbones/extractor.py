@@ -1,7 +1,5 @@
 """Turns photos into feature vectors with a frozen, pretrained network (a backbone)."""
 
-from __future__ import annotations
-
 import importlib
 import threading
 from collections.abc import Iterable

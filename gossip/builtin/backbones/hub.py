@@ -4,8 +4,6 @@ The package is imported only if gossip's own cache lacks the weights. Its enviro
 https://huggingface.co/docs/huggingface_hub/package_reference/environment_variables.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -1,7 +1,5 @@
 """The forward pass of MobileNetV3-Large: it computes the 1,280 features that are the input of its classifier."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

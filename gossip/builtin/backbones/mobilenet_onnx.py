@@ -3,8 +3,6 @@
 A node's first input is the previous node's output, unless `read` names another tensor.
 """
 
-from __future__ import annotations
-
 from gossip.builtin.backbones.kernels.layers import Layer, Tensors
 from gossip.builtin.backbones.mobilenet_weights import Block, prepare
 from gossip.builtin.backbones.onnx_graph import Graph

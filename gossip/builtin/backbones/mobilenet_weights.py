@@ -3,8 +3,6 @@
 A convolution of size k pads its input with k // 2 zeros on every side.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -5,8 +5,6 @@ Each backbone's module has a companion with the suffix `_onnx`, such as dinov2_o
 float32[n, features]. The companion is optional, and only `gossip export` needs it.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 from collections.abc import Sequence

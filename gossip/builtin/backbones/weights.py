@@ -4,8 +4,6 @@ A file is identified by its size and checksum, and is verified whenever it is re
 the folder "backbones" of gossip's cache, or of the temporary folder if the cache has no room.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json

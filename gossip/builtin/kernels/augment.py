@@ -4,8 +4,6 @@ The random numbers for a sample are a function of a seed (`key`), the step numbe
 batch. So a node that continues from a checkpoint gets the same images as if it had not stopped.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.kernels.compiling import kernel

@@ -16,8 +16,6 @@ unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation i
 pass of a ReLU).
 """
 
-from __future__ import annotations
-
 from gossip.builtin.kernels.dense import add_gradient, balanced_tile_rows
 from gossip.builtin.kernels.lanes import (
     LANES,

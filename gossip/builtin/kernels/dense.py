@@ -11,8 +11,6 @@ unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation i
 pass of a ReLU). Where a call of `multiply` needs no biases or no mask, another pointer is passed as a placeholder.
 """
 
-from __future__ import annotations
-
 from gossip.builtin.kernels.lanes import LANES, POINTER, add, load, ptr_add, sum_lanes, transpose, zeros
 from gossip.builtin.kernels.table import LAYER, fields
 from gossip.builtin.kernels.tile import ADD, BIASES, PLAIN, ROWS, SIZE, VECTORS, ZEROS, multiply

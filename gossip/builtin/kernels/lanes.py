@@ -14,8 +14,6 @@ offset from a pointer, in 16-float vectors. There are no bounds checks. There is
 passed on to the loss, where it is noticed.
 """
 
-from __future__ import annotations
-
 from llvmlite import ir
 from numba import types
 from numba.core import cgutils

@@ -4,8 +4,6 @@ Samples are processed in groups of 16, with one sample in each lane of a SIMD ve
 sample in `lane` is logits[c * LANES + lane].
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -8,8 +8,6 @@ same learning rate and weight decay.
 Matrix products do not use NumPy, because its BLAS threads would compete with the training threads.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -22,8 +22,6 @@ BIASES, or the existing contents of the output (ADD). `finish` selects how the r
 after a ReLU (RELU), or zeroed where the forward activation is not positive (MASKED, the backward pass of a ReLU).
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

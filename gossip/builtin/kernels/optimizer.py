@@ -6,8 +6,6 @@ segments, which are frozen layers and trailing padding, do not change. `x`, `gra
 are float32[>= dim].
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -7,8 +7,6 @@ In the backward passes, `start == ADD` accumulates into `input_grads` instead of
 applies the backward pass of a preceding ReLU, by zeroing the gradient where the input is not positive.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.builtin.kernels.lanes import (

@@ -11,8 +11,6 @@ how the result is stored: unchanged (PLAIN), after a ReLU (RELU), or zeroed wher
 (MASKED, the backward pass of a ReLU).
 """
 
-from __future__ import annotations
-
 from gossip.builtin.kernels.lanes import POINTER, add, load, maximum, store, where_positive, zeros
 from gossip.builtin.kernels.table import LAYER, fields
 from gossip.builtin.kernels.tile import ADD, MASKED, RELU, SIZE

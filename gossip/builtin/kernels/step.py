@@ -16,8 +16,6 @@ or 0 for a direct convolution. `start` and `finish` are constants of tile.py: `s
 its output or is added to it, and `finish` says whether a ReLU or its backward pass is applied to the result.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

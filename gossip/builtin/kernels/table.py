@@ -5,8 +5,6 @@ Kernels pass a row by its address, which `row_address` returns, and dereference 
 shortcut tensor of a residual connection.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numba import from_dtype, types
 from numba.extending import intrinsic

@@ -4,8 +4,6 @@ A small function is compiled for that CPU, and its assembly shows which register
 CPUs, and when compiling for a different CPU (NUMBA_CPU_NAME=haswell with an empty NUMBA_CPU_FEATURES).
 """
 
-from __future__ import annotations
-
 import re
 
 import llvmlite.binding as llvm

@@ -6,8 +6,6 @@ shorter than waking a thread would take, but yield the core periodically in case
 are taken in a fixed order, so results are bit-identical for a given team size.
 """
 
-from __future__ import annotations
-
 import platform
 
 from llvmlite import ir

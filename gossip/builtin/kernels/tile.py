@@ -14,8 +14,6 @@ tests/builtin/kernels/test_target.py checks the assembly for each CPU. The terms
 whatever the tile's size, so that every CPU with a fused multiply-add gets the same bits.
 """
 
-from __future__ import annotations
-
 from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic

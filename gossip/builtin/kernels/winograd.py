@@ -35,8 +35,6 @@ unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation i
 pass of a ReLU).
 """
 
-from __future__ import annotations
-
 from gossip.builtin.kernels import winograd_transforms
 from gossip.builtin.kernels.conv import add_bias_gradient, clip_to_image
 from gossip.builtin.kernels.dense import add_gradient, balanced_tile_rows

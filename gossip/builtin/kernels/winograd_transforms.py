@@ -5,8 +5,6 @@ the suffixes 2 and 4 are the m of F(m x m, 3 x 3), and the suffix 5 stands for F
 pixels or weights with arbitrary strides. Each of its elements is a SIMD vector of 16 floats.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from llvmlite import ir
 from numba import types

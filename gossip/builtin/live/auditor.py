@@ -4,8 +4,6 @@ A member behind NAT is reached by hole punching, after an introducer (a member c
 side the other's address.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterable

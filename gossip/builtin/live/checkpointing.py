@@ -3,8 +3,6 @@
 `save` runs on a background thread while training goes on. Everything else runs on the node's main thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import queue

@@ -5,8 +5,6 @@ event. A `ChunkChecked` event reports that a chunk has arrived or, if it carries
 unavailable.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable

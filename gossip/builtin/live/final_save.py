@@ -3,8 +3,6 @@
 The other members leave when the run ends, so a node that exits without the model cannot fetch it by starting again.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Settles which experiment a node trains: its own file's, or the one that its swarm sends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossip.builtin import spec

@@ -1,7 +1,5 @@
 """Downloads the first data set files from other members, which a joining node needs before it can train."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import random

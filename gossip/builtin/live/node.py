@@ -4,8 +4,6 @@ Members train either on a common data set, or each on its own local data (`optio
 parent process that starts several nodes on one machine, and the core is the protocol's state machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

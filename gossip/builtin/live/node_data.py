@@ -4,8 +4,6 @@ If `recipe.is_own` is set, each member trains on its own local data instead. `Ow
 converts them to the shape and classes of the swarm's recipe.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -5,8 +5,6 @@ the swarm. If the user names a folder, that run is resumed. Otherwise the node r
 matches the experiment, the ticket and the key, is not finished, and is not in use. This module opens no sockets.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The options of a node with the built-in trainer, and those of them that a restart reuses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

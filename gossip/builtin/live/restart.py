@@ -7,8 +7,6 @@ A member's local data (`Own`, the DATA argument on the command line) are read ag
 swarm's model does not have are left out and reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fetches the samples that members share, for a node that joins without data of its own."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

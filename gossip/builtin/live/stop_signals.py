@@ -1,7 +1,5 @@
 """Handles requests to stop a node: SIGINT, SIGTERM, a closed terminal, or the exit of the launcher that started it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

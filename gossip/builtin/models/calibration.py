@@ -10,8 +10,6 @@ Scale and strength minimise the log loss on held-out samples, with a prior at 1 
 that loss on a grid. Summaries add up, so members need not share their samples.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Sequence

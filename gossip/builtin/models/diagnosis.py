@@ -5,8 +5,6 @@ therefore identifies the faulty layer: its inputs are finite, so either its weig
 overflowed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

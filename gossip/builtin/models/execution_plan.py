@@ -8,8 +8,6 @@ when it is first written until the operation that produced the activation has re
 activations can share memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 

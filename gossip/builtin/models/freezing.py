@@ -4,8 +4,6 @@ Frozen parameters get no gradient, are not updated and are not sent to peers, wh
 cheap. A frozen batch normalisation uses its initial running statistics and never updates them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 

@@ -6,8 +6,6 @@ same node: tests/sim/test_custom_model.py has an example in thirty lines of NumP
 `FlatModel` is required, and the other protocols are optional capabilities.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 

@@ -15,8 +15,6 @@ It allocates no arrays; `gossip.builtin.models.model` does that.
                                padded with zeros if it has fewer channels
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ Names are "0.conv.weight", "0.conv.bias", "3.dense.weight" and so on, where the 
 come before biases, and there are no gaps. This module allocates no arrays.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A first-fit memory planner: arrays whose lifetimes do not overlap share memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ and stay 0 if they were 0. Images are [n, height, width, channels], either uint8
 of 1.0 corresponds to a pixel of 255. Labels are uint16[n].
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

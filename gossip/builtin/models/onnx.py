@@ -19,8 +19,6 @@ gossip's dense layers expect inputs flattened in (row, column, channel) order, s
 it flattens it. Only the export needs the onnx package.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -5,8 +5,6 @@ preceding normalisation. The layer "mark NAME" saves a tensor as the shortcut fo
 stay unchanged, so nothing is fused across a mark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ So a file can be loaded without its run folder, on another machine, or by a late
 unknown fields of the description.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

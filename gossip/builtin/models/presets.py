@@ -1,7 +1,5 @@
 """Named network architectures, mostly from papers and tutorials, so that results can be compared."""
 
-from __future__ import annotations
-
 
 def _resnet20() -> tuple[str, ...]:
     """ResNet-20 for CIFAR-10 (He et al. 2015, arXiv 1512.03385, section 4.2). Its shortcuts have no parameters."""

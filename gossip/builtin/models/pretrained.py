@@ -4,8 +4,6 @@ The two networks must have the same layers, except that the output layer may hav
 case, the output layer is initialised randomly, unless the new classes include all old ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

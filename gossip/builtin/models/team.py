@@ -5,8 +5,6 @@ because the next step usually follows immediately. If no step arrives, the helpe
 takes no lock.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ the gradients of a three-layer network with both algorithms. The convolution is 
 depend on both its forward and its backward pass. With 16 samples and 64 channels this takes 3 ms, once per process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 

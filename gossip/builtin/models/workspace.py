@@ -1,7 +1,5 @@
 """Allocates each training thread's working memory, with the sizes that execution_plan.py computes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

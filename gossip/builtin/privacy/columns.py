@@ -8,8 +8,6 @@ A `Mechanism` adds Gaussian noise to statistics and tracks the privacy budget. I
 differential privacy: a larger mu means less noise.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

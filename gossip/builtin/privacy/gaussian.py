@@ -7,8 +7,6 @@ A query of L2 sensitivity s with noise of deviation s / mu is mu-GDP. Even adapt
 mu**2 add up (Dong, Roth and Su, "Gaussian Differential Privacy", arXiv:1905.02383, corollaries 2.13 and 3.3).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

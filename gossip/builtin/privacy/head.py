@@ -8,8 +8,6 @@ That head is more robust than the trained head, which any dishonest member can i
 only the photos that are nearer to it than to the mean of their true class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

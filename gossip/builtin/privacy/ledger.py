@@ -7,8 +7,6 @@ The files are kept outside the cache, because users delete caches. They hold has
 kept secret.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

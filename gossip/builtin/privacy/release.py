@@ -5,8 +5,6 @@ synthesis.py makes the releases. This module is the only path from real samples 
 The ledger (ledger.py) records all earlier releases.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import time

@@ -5,8 +5,6 @@ Photos go through class_sums.py and tables through rows.py. The budget is checke
 A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

@@ -8,8 +8,6 @@ A backup is made on a separate thread, from a checkpoint that is already on disk
 checkpoint waits for it. It holds no secrets: key files, swarm.json and the machine's [node] settings are left out.
 """
 
-from __future__ import annotations
-
 import math
 import queue
 import subprocess

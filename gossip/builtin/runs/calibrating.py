@@ -1,7 +1,5 @@
 """Calibrates a run's final model (models/calibration.py), and reports its log loss and AUC."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple

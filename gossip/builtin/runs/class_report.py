@@ -3,8 +3,6 @@
 The results of single nodes, of complete runs and of `gossip eval` all include this report. "Skewed" means imbalanced.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

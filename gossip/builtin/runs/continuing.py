@@ -4,8 +4,6 @@ The data get the model's columns, ranges and classes, as a member's data get its
 photos with a backbone. A network of pixels is fine-tuned freely, because its new pictures are usually of another kind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A run as the Python API returns it, with its result and its learning curves."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from operator import itemgetter
 from pathlib import Path

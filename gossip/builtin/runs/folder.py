@@ -1,7 +1,5 @@
 """Writes and reads what the built-in trainer adds to a run's folder: its experiment and its recipe."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossip.builtin.spec import Experiment, from_canonical, recipe_to_toml

@@ -3,8 +3,6 @@
 The inputs may be image files, pixel arrays of any size, or precomputed features.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

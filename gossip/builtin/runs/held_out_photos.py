@@ -3,8 +3,6 @@
 To prepare data means to convert them to the binary files that training reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

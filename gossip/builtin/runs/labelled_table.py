@@ -1,7 +1,5 @@
 """Loads a new labelled table, such as a separate test file, for evaluating a trained model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Reads photos in parallel for a trained model, with bounded prefetching, and continues past unreadable files."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -3,8 +3,6 @@
 Confident mistakes often reveal a wrong label or a weakness of the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from math import ceil, log10

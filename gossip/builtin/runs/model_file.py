@@ -1,7 +1,5 @@
 """Writes and reads model.safetensors in a run's folder."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

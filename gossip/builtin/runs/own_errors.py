@@ -4,8 +4,6 @@ A member with few samples barely affects the overall accuracy, so it would other
 swapped labels.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

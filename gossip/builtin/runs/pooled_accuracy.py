@@ -1,7 +1,5 @@
 """Builds the accuracy fields of a node's result, for a swarm whose members each hold out samples of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A model's predictions, with warnings for table rows that differ from the training data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

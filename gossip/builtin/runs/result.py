@@ -3,8 +3,6 @@
 Survivors are the nodes that were still running at the end.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

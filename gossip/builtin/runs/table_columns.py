@@ -4,8 +4,6 @@ To prepare data means to convert them to the binary files that training reads. T
 the table's columns.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Loads a trained model from a run folder or a model file, for prediction and evaluation."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ features of a backbone that its version of gossip does not know. If the recipe d
 up in the built-in catalog, and `features.py` computes the features before the run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence

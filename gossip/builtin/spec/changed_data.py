@@ -5,8 +5,6 @@ the binary format that training reads. The copy has a recipe, and an `Origin`, w
 from.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The settings that follow from how many training samples each class has: class weights and weight decay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

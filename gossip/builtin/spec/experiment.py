@@ -5,8 +5,6 @@ That form is hashed, and nodes with different hashes refuse each other. `[node]`
 error in the file raises one SpecError, which names the file, the key, the value and what was expected.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ Loading an experiment does not compute its features, so callers must call `with_
 machines download the features from this machine, because different CPUs do not produce bit-identical results.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ that the nodes average their models often enough. So the step rate is limited, a
 upload budget allows. `python analysis/bench/pretrained.py` measures the result.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

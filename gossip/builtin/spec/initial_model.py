@@ -5,8 +5,6 @@ node that joins without the file downloads all parameters from its peers, with f
 that has the file restores the exact values of the frozen layers from it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -9,8 +9,6 @@ To prepare data means to convert them to the binary files that training reads. T
 local data.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

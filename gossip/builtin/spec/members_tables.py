@@ -5,8 +5,6 @@ listed in the swarm's recipe, together with the categories of categorical column
 "word". All members see the recipe, so this module also removes the categories that could identify a row.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -6,8 +6,6 @@ the user can keep and change.
 To prepare data means to convert them to the binary files that training reads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

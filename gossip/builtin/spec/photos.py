@@ -1,7 +1,5 @@
 """Chooses a backbone for the user's photos, and wraps a data source so that it yields their features."""
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 import time

@@ -6,8 +6,6 @@ of the real held-out samples. The real samples are read only to evaluate the fin
 sees the result.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Converts an experiment (the user's settings) to the `RunSettings` that real and simulated nodes read."""
 
-from __future__ import annotations
-
 from gossip.builtin.spec.experiment import Experiment
 from gossip.swarm.protocol.settings import RunSettings
 

@@ -9,8 +9,6 @@ seed: The random seed of the initial model, the shards and all other random choi
 owner: The public key of the owner, who can pause and stop the swarm, and ban members.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Annotated, Literal

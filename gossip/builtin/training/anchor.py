@@ -4,8 +4,6 @@ This is a Gaussian prior at those weights (Li et al. 2018, arXiv 1802.01483), wi
 samples that they have learnt from.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

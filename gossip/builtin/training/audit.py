@@ -13,8 +13,6 @@ A member that only works while it is audited passes the first test, and fails th
 `AuditConfig`.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Builds the batch for each training step."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Builds an experiment's model, and a trainer that works without a network."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

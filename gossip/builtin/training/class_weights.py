@@ -10,8 +10,6 @@ Classes that it lacks keep the weight 1, so samples that it receives from peers 
 single class, or with balanced classes, trains as if there were no weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -6,8 +6,6 @@ honest peer that trains on other classes would raise that loss, and appear harmf
 measure accuracy.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -9,8 +9,6 @@ steps* are steps weighted by their learning rate: a step at a tenth of the peak 
 *finding* is a problem that is reported to the user.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -13,8 +13,6 @@ Each node estimates its own Q, and never sends it. If Q is still 0, as on a node
 from the next gradients.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple

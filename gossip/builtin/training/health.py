@@ -6,8 +6,6 @@ does no I/O: the node's main loop takes the findings and emits them as events. T
 The four texts of a `Finding` are its kind, the observation, the likely cause and the suggested remedy.
 """
 
-from __future__ import annotations
-
 import math
 import queue
 from collections.abc import Callable, Iterable, Mapping

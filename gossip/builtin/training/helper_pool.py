@@ -5,8 +5,6 @@ steps that it depends on, so that no two helpers compile the same function. The 
 `warm_up` then loads the kernels from that cache, and compiles any that are still missing.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

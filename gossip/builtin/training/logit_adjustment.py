@@ -15,8 +15,6 @@ The adjusted loss learns little from a batch that one class dominates. So a memb
 often, which moves its shares halfway to the swarm's on a logarithmic scale. Its ratios are those of what it draws.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -8,8 +8,6 @@ counts as a tenth of a full step. So the warm-up of a long run is not mistaken f
 blamed only if the loss has risen, because random weights often start far above the chance loss.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

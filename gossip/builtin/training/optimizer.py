@@ -11,8 +11,6 @@ contains neither of Adam's moments, because its 8-bit values would round small s
 them. So both moments are reset whenever part of x is loaded from another node.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple

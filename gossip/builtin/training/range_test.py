@@ -4,8 +4,6 @@ This is the range test of Smith, "Cyclical Learning Rates for Training Neural Ne
 good rate lies near the point at which the loss falls fastest, and well below the rate at which it diverges.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ from when the class was still trained on. After that, each cause of forgetting (
 `python analysis/bench/departure.py` measures the accuracy on the retained class, and the cost to the other classes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The built-in trainer's learning rate, as a function of the run's progress and of the batch size."""
 
-from __future__ import annotations
-
 import math
 
 # The learning rate grows linearly with the batch size up to this multiple of the initial size, and with its square root

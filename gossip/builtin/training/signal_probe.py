@@ -1,7 +1,5 @@
 """Measures the built-in trainer's signal share (rule/signal.py), with the gradient of an extra batch now and then."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -1,7 +1,5 @@
 """Measures the built-in trainer's steps between two reports."""
 
-from __future__ import annotations
-
 import statistics
 import time
 

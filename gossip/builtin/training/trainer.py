@@ -6,8 +6,6 @@ single thread both trains and handles exchanges, so no locks are needed.
 The *core* is the node's protocol state machine, which controls the trainer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter

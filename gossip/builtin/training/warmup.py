@@ -9,8 +9,6 @@ multithreaded version. Unrelated to that name, a `shared_function` (kernels/comp
 into the kernels that call it.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A loss costs almost nothing to store, and cannot be known without running the st
 need not be stored: audit.py reconstructs them from the node's key and the batch sizes.
 """
 
-from __future__ import annotations
-
 from array import array
 
 import numpy as np

@@ -4,8 +4,6 @@ Only then is it clear that the program does not join by itself, and which of its
 must not import gossip.torch, since that import is a sign of a program that does join by itself.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import threading

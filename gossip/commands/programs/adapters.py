@@ -1,7 +1,5 @@
 """Adds gossip's callbacks to the trainers of a program under `gossip run`. startup/sitecustomize.py calls these."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

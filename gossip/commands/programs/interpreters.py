@@ -1,7 +1,5 @@
 """Recognises a command that starts Python, and rewrites it so that this Python reads PYTHONPATH."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The first member is an ordinary one. It chooses or continues the run, and writes
 (loop/local_swarm.py), and write to private views. If the first fails, the files of one of them take its place.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

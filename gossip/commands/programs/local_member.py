@@ -1,7 +1,5 @@
 """One of the members that `gossip run --nodes` starts: its process, its share of the machine, and its log."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import signal

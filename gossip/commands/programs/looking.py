@@ -1,7 +1,5 @@
 """Runs a program for `gossip plan` until it has recorded a look (loop/look.py), and leaves nothing of it behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

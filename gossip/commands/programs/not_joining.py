@@ -1,7 +1,5 @@
 """Stops a program early that trains and cannot join. startup/gossip_join_check.py catches the others at their end."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

@@ -3,8 +3,6 @@
 platforms/file_view.py has the mechanism. This module makes a view, and keeps or discards what was written to it.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

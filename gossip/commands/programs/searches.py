@@ -3,8 +3,6 @@
 Each member's search may find other values. The members compare them when they join, and a newcomer takes the swarm's.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

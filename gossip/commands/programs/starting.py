@@ -1,7 +1,5 @@
 """Starts the program of `gossip run`, in a way that passes its output, signals and exit status through."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

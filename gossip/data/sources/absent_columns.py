@@ -4,8 +4,6 @@ It cannot if it is another table altogether, or if it seems to have the column u
 silently lose values that are there. A column's title is its name in the header.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from difflib import SequenceMatcher

@@ -1,7 +1,5 @@
 """Summarises which files of a picture collection were read, and why each of the others was left out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 A `Field` holds the settings for one column, such as its decimal mark, unit and missing-value codes (-999).
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

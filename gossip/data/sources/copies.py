@@ -6,8 +6,6 @@ Identical files are found before the data are split. Re-encoded copies are found
 in for a picture when distances are computed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from bisect import bisect

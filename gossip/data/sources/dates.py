@@ -3,8 +3,6 @@
 An ambiguous date such as 11/12/2026 is resolved by the other dates in its column, for example 24/12/2026.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

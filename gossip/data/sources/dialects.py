@@ -3,8 +3,6 @@
 A dialect is a file's format settings: its encoding, delimiter and quote character.
 """
 
-from __future__ import annotations
-
 import codecs
 import csv
 import io

@@ -7,8 +7,6 @@ set so that another sample of the same population almost never crosses them.
 A column's title is its name in the header. Messages call a category value a "word".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal

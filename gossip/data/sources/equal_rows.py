@@ -5,8 +5,6 @@ inflated. The hash covers the encoded features without the label, so it does not
 rows and columns.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 

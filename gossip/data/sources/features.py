@@ -15,8 +15,6 @@ The names alone are therefore enough to compute the same features for new rows.
 A column's title is its name in the header.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence

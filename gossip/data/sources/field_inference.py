@@ -4,8 +4,6 @@ The result for one column is a `Field`. A "code" is a number such as -999 that s
 annotations around a number, as in <5, ~5 and 5*.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ A folder's "level" is its position in the full path, counted from 1. Its "depth"
 have not been skipped, counted from 0.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

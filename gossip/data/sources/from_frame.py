@@ -5,8 +5,6 @@ It does not import pandas. The columns are read as those of a CSV file.
 A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass

@@ -1,7 +1,5 @@
 """Finds the labels of picture files in their names: "cat.12.jpg", or Teachable Machine's "cat-!-12.jpg"."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath

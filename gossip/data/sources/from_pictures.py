@@ -8,8 +8,6 @@ split) per sample, and a reader for the samples.
 decide how the other pictures are labelled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import re

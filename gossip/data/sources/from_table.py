@@ -3,8 +3,6 @@
 The result is one `Item` (name, label, split, group) per picture. A column's title is its name in the header.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence

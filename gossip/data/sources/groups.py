@@ -5,8 +5,6 @@ how well the model recognises known groups, not how well it generalises to new g
 the header.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Converts common JSON layouts of picture labels or numeric records to table rows."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 A column's title is its name in the header.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -4,8 +4,6 @@
 Messages call a category value a "word", and an annotation such as the < in <5 a "mark".
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from datetime import date

@@ -3,8 +3,6 @@
 `numerals.py` converts each cell by itself. This module finds the cases in which that is not enough.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import compress
 

@@ -4,8 +4,6 @@ A column's title is its name in the header. A `Column` is one model feature, as 
 bound its usual values. A `Field` holds the settings for parsing one table column.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from math import log10

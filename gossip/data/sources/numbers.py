@@ -6,8 +6,6 @@ A column's title is its name in the header. A `Source` is an opened data set: on
 sample, and a reader for the samples.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import repeat

@@ -3,8 +3,6 @@
 `parse_numbers` reads each cell by itself. The functions that guess a notation look at a whole column.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

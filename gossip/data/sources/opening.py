@@ -3,8 +3,6 @@
 A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

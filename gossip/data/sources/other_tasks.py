@@ -4,8 +4,6 @@ This module words the error, and recognises such data by their labels, columns o
 recognises them by the layout of picture files. A column's title is its name in the header.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -5,8 +5,6 @@ Requires the optional pyarrow package. The columns that are read stay in memory.
 A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

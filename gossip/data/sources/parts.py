@@ -5,8 +5,6 @@ and fold2, or one folder per day, are partitions if they contain the same subfol
 deleted files are recognised by name.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

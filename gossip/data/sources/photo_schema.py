@@ -5,8 +5,6 @@ second folder, "folder:-1" the innermost folder, "folder:1+2" two folder names j
 that is named after a class, and "filename" the file's name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 

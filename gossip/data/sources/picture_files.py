@@ -1,7 +1,5 @@
 """Identifies picture files by their suffix, or by their content if the suffix is inconclusive."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

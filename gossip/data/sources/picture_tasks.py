@@ -4,8 +4,6 @@ Data for classification often come with masks or boxes too. So these are a reaso
 classes, or if the supposed classes are the folders of inputs and targets.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from difflib import get_close_matches

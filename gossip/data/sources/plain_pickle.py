@@ -5,8 +5,6 @@ NumPy's array constructors are recorded but never called. Size and depth are lim
 describe a recursive or exponentially large value.
 """
 
-from __future__ import annotations
-
 import pickletools
 import re
 from typing import Any, cast

@@ -6,8 +6,6 @@ The same source and the same options give the same files, byte for byte. A proce
 and a journal, from which the next run resumes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -5,8 +5,6 @@ with near numbers have similar features. Where there are no features, or they sh
 frequencies decide. The column's name counts only where both readings remain possible.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import numpy as np

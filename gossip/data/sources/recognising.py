@@ -1,7 +1,5 @@
 """Detects tables by their content, since many have names such as adult.data, part-00000 or iris.csv.gz."""
 
-from __future__ import annotations
-
 import io
 import re
 import zipfile

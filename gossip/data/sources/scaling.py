@@ -11,8 +11,6 @@ Data and models from versions before 0.4.0 use uint8 features instead, which are
 (models/onnx.py) and the web dashboard (draw.js) implement the same two encodings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import inf, isclose, isqrt
 

@@ -8,8 +8,6 @@ missing values). Their JSON format is not used, because it has no roles, units o
 The samples of a group must stay in the same split. The option --epsilon turns on differential privacy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property

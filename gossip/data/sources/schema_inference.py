@@ -6,8 +6,6 @@ A column's title is its name in the header. "Private" data are trained on with d
 This module decides each column's role, and `field_inference.py` its type and notation.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Defines `Source`, the common form of all input data: labelled items and a reader that loads them by index."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads a column that marks the held-out rows with true and false, such as is_valid or is_train."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Reads Excel and LibreOffice spreadsheets (.xlsx, .xls, .ods) with the package python-calamine."""
 
-from __future__ import annotations
-
 import datetime
 import io
 import zipfile

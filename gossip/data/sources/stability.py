@@ -8,8 +8,6 @@ This finds a sample that differs from all the rest. It can miss a guess that lie
 of the cells are numbers". To rule that out, the user must give the settings in a schema file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cache
 

@@ -4,8 +4,6 @@ A column's title is its name in the header. A compound column has cells such as 
 or objects in JSON. Its parts are named "bp 1" and "address.city".
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence

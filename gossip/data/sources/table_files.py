@@ -1,7 +1,5 @@
 """Reads a table of any format as rows of text, for prediction."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossip.data.sources.parquet import read_parquet_rows

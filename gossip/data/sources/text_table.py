@@ -4,8 +4,6 @@ A dialect is a file's format settings, such as its encoding and delimiter. "Priv
 differential privacy (the option --epsilon). For such data, no row may affect how the other rows are read.
 """
 
-from __future__ import annotations
-
 import csv
 import heapq
 import io

@@ -9,8 +9,6 @@ much more alike than rows a little further apart. That comparison ignores a slow
 a measurement causes. A column's title is its name in the header.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

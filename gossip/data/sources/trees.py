@@ -4,8 +4,6 @@ A file's name is its relative path with "/" separators, normalised to Unicode NF
 extracted under their own names, which rules out path traversal.
 """
 
-from __future__ import annotations
-
 import bz2
 import contextlib
 import gzip

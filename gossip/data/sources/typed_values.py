@@ -4,8 +4,6 @@ A cell's text depends on its value alone, and not on the type of its column, whi
 turns a DataFrame's integers into floats. An object (a struct, map or dict) becomes JSON, which table.py splits by key.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Converts between units of one quantity, so that a column may mix 900 g and 1.2 kg."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 _PREFIXES = {"n": 1e-9, "μ": 1e-6, "u": 1e-6, "m": 1e-3, "c": 1e-2, "d": 0.1, "": 1.0, "k": 1e3, "M": 1e6, "G": 1e9}

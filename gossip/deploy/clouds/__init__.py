@@ -1,7 +1,5 @@
 """The supported cloud providers. To add one, define a `Cloud` and list it in CLOUDS."""
 
-from __future__ import annotations
-
 from gossip.deploy.clouds.aws import AWS
 from gossip.deploy.clouds.azure import AZURE
 from gossip.deploy.clouds.cloud import Cloud, Gpus, Image, RentedMachine, build_command

@@ -4,8 +4,6 @@ A spot machine can only be stopped if its request is persistent. Such a request 
 must be cancelled first. A machine that Amazon has stopped for lack of capacity can only be started by Amazon.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -6,8 +6,6 @@ day, so a machine can be rented for at most 23 hours. It recurs daily, so it is 
 started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any

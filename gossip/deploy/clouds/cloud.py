@@ -14,8 +14,6 @@ placeholders are filled in, so a value that contains spaces stays one argument. 
     {ids}        the machines or requests that a command acts on, one argument each
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ Each machine is created with a run-time limit, after which Google stops it, as i
 before a stopped machine is started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ The features are the outputs of a frozen, pretrained backbone for each image. Th
 computing them will take.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -6,8 +6,6 @@ often nodes exchange, and speedup.py predicts the speed-up over a single node. T
 which are printed with the results.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Any

@@ -4,8 +4,6 @@ Machines differ in speed, bandwidth and round-trip time, so the frequency of mod
 for each machine separately. The formulas are the same as in estimate.py.
 """
 
-from __future__ import annotations
-
 import statistics
 from pathlib import Path
 from typing import Any

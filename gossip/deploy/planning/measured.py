@@ -1,7 +1,5 @@
 """The format of measured.json, in which `gossip deploy measure` records the speed of hosts and their links."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

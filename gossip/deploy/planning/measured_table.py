@@ -3,8 +3,6 @@
 Links are shown as a host-by-host matrix or, if that is too wide, as their median and worst values.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 

@@ -9,8 +9,6 @@ movement m of rule/movement.py, the run's progress p, the recipe's steps so far 
 analysis/bench/plan_accuracy.py has the runs to which these numbers were fitted, and others on which they are checked.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

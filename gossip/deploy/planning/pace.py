@@ -4,8 +4,6 @@ The pace is the number of steps between exchanges, and the fraction of the model
 predicted by applying a live node's pacing rules to measured costs.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossip.builtin.spec import Experiment

@@ -1,7 +1,5 @@
 """Finds what the machines of a hostfile cost, for `gossip plan --hosts`. Nothing is rented."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

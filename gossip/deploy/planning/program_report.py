@@ -1,7 +1,5 @@
 """Builds and formats what `gossip plan -- COMMAND` prints: a program's run on 2 to 32 machines, for several links."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict

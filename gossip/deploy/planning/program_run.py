@@ -4,8 +4,6 @@ The pace comes from swarm/protocol/exchanging/controller.py, and what a step is 
 come from a look at the program (loop/look.py), its extrapolation (outlook.py), and the simulator's costs.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ their models in pairwise exchanges (pace.py), and by what factor they scale up t
 An empirical formula, valid for IID data and equally fast machines, converts the factor into a speed-up.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

@@ -1,7 +1,5 @@
 """Says which measured machine is slow or expensive, and which link is too slow for the experiment."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs a cloud's command line tool, explains its errors, and tracks which account it uses."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Says what stopped machines cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from gossip.deploy.clouds import CLOUDS

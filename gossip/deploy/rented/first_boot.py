@@ -5,8 +5,6 @@ The host key was generated on the user's machine, so the first login can already
 user's ssh key last, so a successful login means that the machine is ready.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -7,8 +7,6 @@ A place is a cloud together with one of its zones or regions. `deployment.rented
 machines were ordered.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time

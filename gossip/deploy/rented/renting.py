@@ -3,8 +3,6 @@
 If a cloud refuses some machines, the others are still rented.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from concurrent.futures import ThreadPoolExecutor

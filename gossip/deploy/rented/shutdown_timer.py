@@ -6,8 +6,6 @@ That happens if the shell was killed too, if the markers were lost, or if an ear
 machine.
 """
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Chooses the image and the disk size of a rented machine."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Saves the files of stopped machines: starts each, backs up its runs, and stops it again."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 The actions are implemented by the agent in remote/, which is sent to the host with every call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Downloads the nodes' run folders (models, logs and checkpoints) from a host, skipping files already downloaded."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from functools import partial

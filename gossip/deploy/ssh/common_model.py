@@ -1,7 +1,5 @@
 """Tells from the members' results which of them have ended with the common model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass

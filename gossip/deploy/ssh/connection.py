@@ -4,8 +4,6 @@ Each host has one connection, which is kept open for later calls. ssh never asks
 agent to the host's Python, and talks to it over standard input and output. This module is only the transport.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -3,8 +3,6 @@
 No such list is complete: a password in a configuration file looks like any other word.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from pathlib import Path

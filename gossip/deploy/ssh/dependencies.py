@@ -4,8 +4,6 @@ pip installs whatever it can, because only pip obeys a host's mirror and sees th
 for which the project names another index is left to the project's own tool, and so is never asked for elsewhere.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import re

@@ -7,8 +7,6 @@ state.json has mode 0600 because it contains a ticket. It records only which nod
 hosts to find out what is actually running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

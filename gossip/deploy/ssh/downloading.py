@@ -1,7 +1,5 @@
 """Receives files from a host. Each is written as NAME.part, which a later download continues, and then renamed."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from dataclasses import dataclass

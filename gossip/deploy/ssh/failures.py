@@ -1,7 +1,5 @@
 """Turns a failed ssh call's exit status and error output into a one-sentence explanation with a suggested fix."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ floating-point results differ slightly between processors, and the data set's de
 checksum. The photos' file names and previews are not uploaded.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Shows the progress of many hosts at once: a live table with a row per host on a terminal, plain lines elsewhere."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 

@@ -11,8 +11,6 @@ It also accepts what people paste: ssh://ada@lab2:2222, commas between words, sp
 This module handles text only; it does not resolve host names.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import unicodedata

@@ -5,8 +5,6 @@ training steps. Third, pairs of hosts measure their bandwidth by sending each ot
 one pair at a time, and with many hosts only a random sample of the pairs is measured.
 """
 
-from __future__ import annotations
-
 import random
 import secrets
 import statistics

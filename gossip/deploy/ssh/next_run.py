@@ -4,8 +4,6 @@ The order makes an interruption harmless: all results are fetched, then state.js
 hosts put their members' folders aside. A host that has missed this does it when `up` next reaches it.
 """
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Hosts are independent: if one fails, the others continue. Each host is asked for
 repeated after any failure.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

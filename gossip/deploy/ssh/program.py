@@ -1,7 +1,5 @@
 """A user's program that a deployment runs in place of the built-in trainer, and the variables that it is given."""
 
-from __future__ import annotations
-
 import os
 import re
 

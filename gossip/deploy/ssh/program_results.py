@@ -1,7 +1,5 @@
 """Downloads the files that the members' programs have written. Equal files travel once, and are linked here."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

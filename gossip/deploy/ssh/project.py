@@ -4,8 +4,6 @@ git itself decides what is ignored, also outside a repository. The folder is sea
 folders are never entered, and a huge one is refused before it has been read.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Parses the hostfile lines that request machines from a cloud or jobs from a cluster's queue."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -3,8 +3,6 @@
 Lines are in the format of pip's requirements files. Whatever needs no change is left for pip to judge.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Keeps the fetched results of different runs apart. A folder's marker names the run whose files it holds."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from pathlib import Path

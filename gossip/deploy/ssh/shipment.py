@@ -1,7 +1,5 @@
 """What a host needs to run a user's program: the project's files, its requirements, and the variables of --env."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

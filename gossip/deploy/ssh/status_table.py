@@ -1,7 +1,5 @@
 """The report of `gossip deploy status`, as a table or as JSON."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds a wheel from the local copy of gossip, and finds its dependencies' wheels, for installation on hosts."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import importlib.metadata

@@ -1,7 +1,5 @@
 """`python -m gossip.deploy.supervisor`. Rented machines' watchdogs recognise a supervisor by this command line."""
 
-from __future__ import annotations
-
 import sys
 
 import msgspec

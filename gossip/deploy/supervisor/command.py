@@ -1,7 +1,5 @@
 """Builds the command line and the environment with which a member's program starts."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

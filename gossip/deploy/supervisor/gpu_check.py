@@ -1,7 +1,5 @@
 """Refuses to start a program whose library cannot use the member's GPU, since it would quietly train on the CPU."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Copies a program's output to its log, without secrets, and without most redrawn progress bars."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import deque

@@ -4,8 +4,6 @@ Many scripts do that, and so does `device=0` in older versions of ultralytics. A
 calls `keep` at the start of each Python process that has VARIABLE.
 """
 
-from __future__ import annotations
-
 import os
 
 VARIABLE = "GOSSIP_MEMBER_GPU"

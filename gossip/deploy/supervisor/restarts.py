@@ -4,8 +4,6 @@ The program says why it has failed in a reason code (loop/launch/failures.py). I
 later `up` continues.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Prepares a member's run folder for each start of its program, and tidies it at the end."""
 
-from __future__ import annotations
-
 import shutil
 import time
 

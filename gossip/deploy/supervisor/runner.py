@@ -4,8 +4,6 @@ platforms/child_guard.py does not fit here. It kills one process group at once, 
 torchrun starts each rank in a group of its own.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

@@ -1,7 +1,5 @@
 """Keeps the scores of saved checkpoints comparable when the members behind a pooled metric change."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ times, and a fast one would run out of patience first. So what they decide becom
 holds for all. A private member takes no part, since its votes would depend on its private data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

@@ -3,8 +3,6 @@
 The names of our own files begin with an underscore, which keeps Hugging Face's Trainer from uploading them.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import tempfile

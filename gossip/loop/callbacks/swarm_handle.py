@@ -1,7 +1,5 @@
 """What all trainers' callbacks do alike: follow votes, evaluate the mean, choose the best, and leave."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

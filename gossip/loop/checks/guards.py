@@ -1,7 +1,5 @@
 """Notices a member's mistakes in the same way for every library. An adapter says what it can see with `Probes`."""
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Callable

@@ -5,8 +5,6 @@ for them in its own training data. Members with the same training rows never fin
 paths and their augmentation. Data that merely differ are not refused either.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Sized

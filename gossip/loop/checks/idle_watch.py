@@ -4,8 +4,6 @@ Such a loop cannot be told from a healthy one that fills a replay memory, collec
 gets a notice and never an error. Does not know clocks: `now` (seconds, monotonic) is an argument.
 """
 
-from __future__ import annotations
-
 POLLS_MIN = 1_000  # fewer reads of `is_over` belong to long steps, evaluations or waits that sleep
 FIRST_NOTICE_S = 15.0
 NOTICE_BACKOFF = 10  # each further notice needs this many times as long, so that regular long rollouts get only one

@@ -4,8 +4,6 @@ Examples are a fixed random projection or a codebook. Parameters that were train
 work with another member's. They are compared by sketches, which are a few random projections of the values.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 

@@ -4,8 +4,6 @@ Hugging Face's Trainer and Keras do not call their callbacks then. In a notebook
 a member. Its shard of the data would stay assigned to it, and nobody would train on that shard.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A row is what a dataset holds for a sample: a line of an array, a text, or a file's name without its folder.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import zlib

@@ -1,7 +1,5 @@
 """The environment variables in which the options of `gossip run` reach `join` and the callbacks."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 deploy/supervisor/ names a file for the code in GOSSIP_REASON_FILE.
 """
 
-from __future__ import annotations
-
 import atexit
 import enum
 import os

@@ -1,7 +1,5 @@
 """Prints the line with which others join a loop's swarm, without giving away more than it must."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossip.loop.launch.environment import Launch

@@ -4,8 +4,6 @@ The standard streams stay the same objects, on the same descriptors, so the prog
 `write` is wrapped. The copy therefore lacks what native code and child processes print.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

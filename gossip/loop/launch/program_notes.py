@@ -1,7 +1,5 @@
 """Collects what a member's run.json says about its program. Members may differ in all of it, so none is shared."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

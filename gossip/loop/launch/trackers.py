@@ -4,8 +4,6 @@ A tracker captures the output by wrapping `sys.stderr`, or by pointing its descr
 keeps a copy of the old one. So a ticket is written straight to the file that standard error was at the start.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

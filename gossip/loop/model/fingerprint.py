@@ -5,8 +5,6 @@ existing member before it loads the swarm's weights. One comparison is enough, b
 the same check. Entries that only one side has are skipped, since libraries add settings over time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

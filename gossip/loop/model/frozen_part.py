@@ -11,8 +11,6 @@ in the vector.
 Frozen values are compared by a digest (an exact hash), or by a sketch (random projections, which tolerate rounding).
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

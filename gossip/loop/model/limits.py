@@ -10,8 +10,6 @@ Streamed: there is no copy, and updates are written directly to the model's tens
 quantized difference from the starting weights.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from gossip.codec.lattice import Lattice

@@ -5,8 +5,6 @@ these transfers overlap with the loop's next steps. The copy may therefore be a 
 exchange, one partner adds an update and the other subtracts the same update, so the sum of their models is preserved.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence

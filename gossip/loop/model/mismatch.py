@@ -1,7 +1,5 @@
 """Tells the user how their model differs from the swarm's."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from typing import Any

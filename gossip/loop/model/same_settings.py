@@ -1,7 +1,5 @@
 """Turns the values on which all members must agree, such as `join(same=...)`, into JSON for a fingerprint."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import hashlib

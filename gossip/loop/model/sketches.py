@@ -4,8 +4,6 @@ Peers compare sketches: a few random projections of a subset of the values. Unli
 same if a peer stores the values at a lower precision.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 

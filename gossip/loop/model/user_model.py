@@ -1,7 +1,5 @@
 """Describes a user's model to the swarm, independently of the library that trains it."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter

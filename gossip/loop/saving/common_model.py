@@ -4,8 +4,6 @@ With non-IID data, twenty steps can erase half of a member's classes, and a cras
 streamed model has no such copy; it makes few steps in that time.
 """
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -1,7 +1,5 @@
 """Writes a final model to its run folder, and names a plain loop's files that hold earlier models."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

@@ -6,8 +6,6 @@ A regular save is spread over several steps, and needs no second copy of a large
 steps, as the members' models do anyway.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator

@@ -4,8 +4,6 @@ A notebook cell or script that runs again keeps its identity as a member of the 
 and tickets that contain this address stay valid. A first member with another command begins a new run instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import sys

@@ -4,8 +4,6 @@ The saved state includes secret keys, so only the file's owner may read it. The 
 user's own file.
 """
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 from typing import Annotated, Any

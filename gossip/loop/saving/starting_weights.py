@@ -5,8 +5,6 @@ then the run folder's checkpoint or the swarm's model has replaced the weights, 
 that is too large for a second copy in memory waits in a file.
 """
 
-from __future__ import annotations
-
 import weakref
 from contextlib import suppress
 from pathlib import Path

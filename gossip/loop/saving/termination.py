@@ -5,8 +5,6 @@ has ended, or for a few seconds if no step does. A handler of the program's own 
 the program ends.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import signal

@@ -1,7 +1,5 @@
 """Publishes what a member knows of its data in its status, and reads what its peers have published."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache

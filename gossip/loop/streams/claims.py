@@ -8,8 +8,6 @@ A stream with shards is cut into *lanes*, which can be read independently. A mem
 is one, and then helps in another member's. A *pass* ends when every lane has been read to its end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple
 

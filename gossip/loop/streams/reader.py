@@ -1,7 +1,5 @@
 """Reads the items of a stream that this member has claimed, and skips the others."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -3,8 +3,6 @@
 Random augmentation changes the inputs but not the labels, so one equal part of the batches is enough.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

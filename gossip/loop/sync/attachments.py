@@ -4,8 +4,6 @@ A member offers a snapshot: a list of entries, and their bytes. Both travel as f
 reads the list, and asks only for the pieces that hold what it lacks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import time

@@ -4,8 +4,6 @@ Between two optimizer steps, the loop's thread only advances the pipeline (mixin
 updates to the tensors, and starts the copies that the node's threads have requested. It never waits for these threads.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ A joining member downloads its first model differently, because it needs each fr
 protocol/newcomers/joining.py.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -6,8 +6,6 @@ momentum. Two batches at one point only remove noise, so the steps until the nex
 held step's share of noise. Its share of signal is lost, and the run counts that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossip.rule.layout import Floats

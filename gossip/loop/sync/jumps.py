@@ -5,8 +5,6 @@ meantime. The member itself can tell at once. Training changes the signs of few 
 whereas unrelated weights differ in half of their signs.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.codec.interface import Vector

@@ -3,8 +3,6 @@
 The user's thread makes the steps, as steps.py describes. The trainer's thread reports them to the node.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

@@ -3,8 +3,6 @@
 Slow operations are generators that yield the seconds to wait, so the simulator can run them in virtual time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager

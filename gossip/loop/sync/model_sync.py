@@ -7,8 +7,6 @@ extra ones bring peers' updates to the model sooner.
 The update rule is applied to `x`. The trainer's thread is the background thread that reports the loop's steps.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A peer behind a NAT router cannot be dialed, so an existing link may be the only way to reach it.
 """
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -9,8 +9,6 @@ reports the loop's steps to the node once per period of several steps. The repli
 exchanges, and the store holds the replica's parameters.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from abc import ABC, abstractmethod

@@ -6,8 +6,6 @@ that the training loop's thread (the user's thread) has made.
 Exchanges normally work on a CPU copy of the model, the mirror.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import warnings

@@ -4,8 +4,6 @@ Each child reads lines from its standard input, and exits when that pipe closes.
 parent exits, even by a crash. Each child has its own process group, so Ctrl-C reaches only the parent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import selectors
 import subprocess

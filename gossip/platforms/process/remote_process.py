@@ -9,8 +9,6 @@ remote_process.py ARG ...`. The wrapper sends a heartbeat line every few seconds
 SIGTERM. After that line, or when heartbeats stop, the shell stops the command, and then ssh returns.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

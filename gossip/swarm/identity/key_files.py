@@ -3,8 +3,6 @@
 A key file must be readable only by its owner.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,8 +5,6 @@ learning rate and length, on all nodes and from anywhere. Every node checks the 
 private key, so it can be kept offline. Callers choose the file paths and do the networking.
 """
 
-from __future__ import annotations
-
 import secrets
 import struct
 from collections.abc import Callable

@@ -6,8 +6,6 @@ disk is lost and the identity restored, numbering restarts at 0, so the first no
 can tell from two keys that they belong to the same user.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hmac

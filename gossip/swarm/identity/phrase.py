@@ -4,8 +4,6 @@ Each word encodes 11 bits, for a total of 120 secret bits and a 12-bit checksum.
 enough, since no two words share their first four letters.
 """
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The word list for recovery phrases: 2,048 common words of 4 to 8 letters. No two share their first four letters."""
 
-from __future__ import annotations
-
 _TEXT = """
 about above absent absorb abundant accent accident account accurate achieve acid acorn acoustic acre across actor
 actual adapt address adequate adjust admire adopt adult advance advice aerial affair afford afraid after again agency

@@ -6,8 +6,6 @@ All blocks are always in memory, so `open` costs nothing. The store also keeps `
 its last exchange, which takes 4 bytes per parameter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol

@@ -7,8 +7,6 @@ between its latest update and the mean of its earlier updates. The *baseline* of
 the peers that this node has known longest.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gossip.rule import Rule

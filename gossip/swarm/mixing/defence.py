@@ -4,8 +4,6 @@ The codec applies an update first. policy.py then judges it, by the peer's recor
 (outliers.py).
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -8,8 +8,6 @@ Only the thread of the user's loop calls these methods, between two of its steps
 calls, after the step that has just ended. pipeline.py decides what to queue.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Protocol
 

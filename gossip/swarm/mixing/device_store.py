@@ -8,8 +8,6 @@ its blocks from one region (regions.py). The update rule receives only an evenly
 It works only with the lattice codec, and without low-rank averaging, which reads whole tensors.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future

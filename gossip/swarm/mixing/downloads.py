@@ -3,8 +3,6 @@
 transfer/ decides which fragments to ask for, and whose to trust.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -4,8 +4,6 @@ A block that is entirely frozen is never sent. A block may also hold the end of 
 trainable layer. Such a block is exchanged, and its frozen values are restored afterwards, whatever the peer has sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

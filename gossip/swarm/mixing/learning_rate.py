@@ -8,8 +8,6 @@ is smaller than the recipe's lowers the rate in proportion, or with Adam by the 
 program, the owner's factor comes on top (loop/owner_rate.py).
 """
 
-from __future__ import annotations
-
 from gossip.rule import Controls, State
 from gossip.rule.config import GAIN, GainConfig
 from gossip.rule.gain import Gain, Situation, decide, risen, worth_for_length

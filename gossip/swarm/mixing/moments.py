@@ -4,8 +4,6 @@ Each node averages its own moments with the moments that it receives, independen
 nodes' moments is preserved only on average, and lost moments need no correction.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.codec.interface import Blocks, Mask

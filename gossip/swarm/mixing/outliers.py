@@ -30,8 +30,6 @@ A *suspect* is a peer whose learning rate or inputs differ from ours by an order
 ignored even in a swarm of two.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ It is the difference between two readings of the weights, less what exchanges ha
 no knowledge of the optimizer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Maps blocks of a flattened model to positions in its tensors, whatever library holds these."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A *trial* measures the loss on the common samples with and without an update. A 
 its updates point in the same direction.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field, replace
 from statistics import median_low

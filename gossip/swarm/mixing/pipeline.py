@@ -10,8 +10,6 @@ model. But two exchanges of one block would both correct the same difference. So
 copies that were started too early to contain it. Two copies of the same blocks thus differ by the loop's steps alone.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable

@@ -6,8 +6,6 @@ Every trainer uses `ExchangePolicy`, through its `Replica`. The defence checks e
 receives only the part that the defence has accepted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ are averaged along these directions too. The *factors* of Adam's second moments 
 the flat parameter vector.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

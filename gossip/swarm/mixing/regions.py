@@ -8,8 +8,6 @@ A region whose drift grows at rate g, and which is drawn with frequency f, has a
 proportion to drift therefore makes f proportional to sqrt(g), which minimises the total drift of the model.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.codec.interface import Vector

@@ -26,8 +26,6 @@ This module uses no sockets or clocks, and identifies a peer by its public key. 
 `Replica`. Its encoding and decoding methods change no state, so another thread may call them concurrently.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ permutation, read from a random offset. That is several times faster on a CPU th
 user's generators alone.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

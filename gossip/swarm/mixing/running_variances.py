@@ -12,8 +12,6 @@ small variance. A single variance that is far too small ruins the predictions, s
 half its previous value.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any

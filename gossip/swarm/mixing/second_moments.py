@@ -12,8 +12,6 @@ first moment m (see `lower_bound_factor`), which limits each step to STEP_MAX le
 applies the bound immediately. A user's loop applies it when it copies the moments back (torch/values/parameters.py).
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Finds the highest of many scores, in less time than sorting them takes."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

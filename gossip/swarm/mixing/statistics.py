@@ -3,8 +3,6 @@
 A block that was averaged successfully is called *mixed*.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Self
 

@@ -8,8 +8,6 @@ the float32 vectors `x` and `ref`, so the same kernels work on either store. A s
 makes all decisions.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence

@@ -28,8 +28,6 @@ To add a rule, put its thresholds into `TrustConfig` and what it remembers into 
 as suspect in `accepted_share`, or lower the share in `_share_by_record`. Give it a row in analysis/bench/ablation.py.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

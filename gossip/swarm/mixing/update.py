@@ -1,7 +1,5 @@
 """The update that one exchange makes to a model."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

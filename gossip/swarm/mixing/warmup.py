@@ -1,7 +1,5 @@
 """Compiles the kernels that average models, or loads them from the cache, so that their first use does not stall."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

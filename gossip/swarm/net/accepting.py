@@ -13,8 +13,6 @@ descriptors (tcp.py): each message carries the descriptor that it arrived on, an
 descriptors were accepted and closed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

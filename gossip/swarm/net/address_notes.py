@@ -3,8 +3,6 @@
 The node's tickets list these addresses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossip.swarm.net.addresses import REACHABILITY_ADVICE, are_lan_only, ipv6_caveat

@@ -4,8 +4,6 @@ A member behind NAT lists its private addresses first, which fail from outside i
 last.
 """
 
-from __future__ import annotations
-
 from gossip.swarm.net.transport import ZmqTransport
 from gossip.swarm.protocol.interface.routes import meeting_points_in, parse_meeting_point
 from gossip.swarm.protocol.interface.wire_events import DIAL_TIMEOUT_S, LinkRefused, LinkUp, WireEvent

@@ -4,8 +4,6 @@ A node may be reachable at several addresses: they are separated by commas, the 
 only; no name is looked up.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -6,8 +6,6 @@ message, the hello, must prove that it may join the swarm.
 One Admission serves all the ROUTER sockets of a ZeroMQ context, which has a single ZAP address.
 """
 
-from __future__ import annotations
-
 import zmq
 from zmq.utils import z85
 

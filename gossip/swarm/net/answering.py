@@ -3,8 +3,6 @@
 Each link needs its own socket, since libzmq retries a hole punch until the socket is closed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Connects to a peer by trying its IP addresses and routes in turn, each with a new ZeroMQ DEALER socket."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 

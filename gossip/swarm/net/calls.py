@@ -6,8 +6,6 @@ keeps a MeetingSession for each meeting point ("point" for short) and decides wh
 opens them.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

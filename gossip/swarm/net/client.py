@@ -7,8 +7,6 @@ A welcome is the reply with which a member admits a connection. A greeting holds
 name. An `Update` is a membership record, not a model update.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

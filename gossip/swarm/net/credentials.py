@@ -4,8 +4,6 @@ A joining node uses the permit in its ticket. A member derives permits from the 
 key, so a peer that missed the ban may accept only an earlier key.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ never reopened: each dial creates a new link. The socket's `curve_serverkey` is 
 holder of that key can finish the handshake.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """The result type of the checks in `gossip doctor`, the command that diagnoses a machine's setup."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 OK = "ok"

@@ -8,8 +8,6 @@ since other peers may share the address.
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import defaultdict
 from collections.abc import Hashable

@@ -3,8 +3,6 @@
 A peer has one incoming link at a time. A newer link replaces the older one, whichever route each uses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Container, Iterator, Sequence

@@ -3,8 +3,6 @@
 Whether they can be reached from outside is not known here; protocol/connections/reachability.py tests it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Iterable, Mapping, Sequence

@@ -7,8 +7,6 @@ it can rely on having both.
 A seed behind NAT is dialed through a meeting point.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

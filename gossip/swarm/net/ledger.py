@@ -5,8 +5,6 @@ are not counted. The live transport and the simulated one record the same number
 recording TCP proxy. tests/swarm/net/test_ledger_namespace.py checks the totals against the kernel's interface counters.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple

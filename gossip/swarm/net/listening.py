@@ -1,7 +1,5 @@
 """The listening socket: binds it, and closes the new connections of addresses that flood it."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ the router maps it to. The point is not trusted: its frames are validated, its i
 are authenticated end to end by ZeroMQ's CURVE handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -4,8 +4,6 @@ A greeting is the self-description that a member sends when it connects. A membe
 its peers. So each claimed name is stored together with its source.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from collections import Counter
 from typing import NamedTuple

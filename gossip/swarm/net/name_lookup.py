@@ -5,8 +5,6 @@ server, no heartbeats go out and peers disconnect. So one member whose host name
 swarm.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import threading

@@ -5,8 +5,6 @@ Connects as client.py does, without becoming a member. Each result is a Finding;
 In a dial-back, a member tries to connect to this machine, to test whether it is reachable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import operator

@@ -10,8 +10,6 @@ not work: a SYN with a new sequence number leaves both ends in SYN-RECEIVED, and
 between these ports.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container, Iterator, Sequence
 

@@ -4,8 +4,6 @@ libzmq accepts every connection and starts a handshake, which takes about 1 ms, 
 filter (classic BPF) on the listening socket drops the connection requests. Open connections are not affected.
 """
 
-from __future__ import annotations
-
 import ctypes
 import ipaddress
 import socket

@@ -17,8 +17,6 @@ to the hello and to the greeting.
 This module opens no sockets. These frames are parsed here and nowhere else.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -6,8 +6,6 @@ public key in advance. If the first node loses its disk, it recreates the same s
 it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import secrets

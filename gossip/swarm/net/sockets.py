@@ -1,7 +1,5 @@
 """Options, size limits and read helpers that all of a node's ZeroMQ sockets share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, cast
 

@@ -5,8 +5,6 @@ external address that peer A sees for this node also works for peer B, as soon a
 connecting to B.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 

@@ -5,8 +5,6 @@ underlying file descriptors instead: each message carries the descriptor that it
 reports which descriptor has closed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket

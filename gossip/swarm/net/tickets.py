@@ -4,8 +4,6 @@ A ticket holds a permit (an expiring credential derived from the swarm's secret 
 first). It is written in base32, which survives email, chat and dictation, with a checksum that detects damage.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

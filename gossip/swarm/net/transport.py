@@ -10,8 +10,6 @@ The transport does not interpret frames. Unless a method says otherwise, call it
 transport.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

@@ -1,7 +1,5 @@
 """Detects WSL and Docker setups in which a virtual NAT inside the computer keeps peers from reaching this node."""
 
-from __future__ import annotations
-
 import platform
 import subprocess
 from pathlib import Path

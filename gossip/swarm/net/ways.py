@@ -3,8 +3,6 @@
 libzmq makes the connection in each case, and then owns it, so Python never copies the connection's traffic.
 """
 
-from __future__ import annotations
-
 import socket
 from typing import NamedTuple
 

@@ -18,8 +18,6 @@ For any other change, raise `VERSION` and `PROTOCOL_VERSION` (security.py), so t
 An `Update` is a member's membership record, not a model update. The ledger is the node's traffic counter.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import struct
 from collections.abc import Sequence

@@ -10,8 +10,6 @@ without exchanges make a model forget the classes of the other members. There ar
 - Nothing is reverted with IID shards, or if the user's own PyTorch loop manages the model.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossip.swarm.protocol.ending.stopping import has_ended

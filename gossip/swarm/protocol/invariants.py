@@ -1,7 +1,5 @@
 """Checks that a node's state is consistent and bounded. Simulations and tests call this between two events."""
 
-from __future__ import annotations
-
 from gossip.errors import InvariantError
 from gossip.swarm.protocol.connections.room import LINKS_HARD_MAX
 from gossip.swarm.protocol.exchanging.exchange import LATE_MAX

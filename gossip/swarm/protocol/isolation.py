@@ -9,8 +9,6 @@ below 1. That estimate lags if the node joined late, and a single node would nee
 samples as a swarm of n members.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any

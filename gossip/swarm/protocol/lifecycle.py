@@ -8,8 +8,6 @@ The phase is published in the node's status. Methods do no I/O. They return *eff
 the caller executes.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass

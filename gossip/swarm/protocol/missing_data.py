@@ -7,8 +7,6 @@ With non-IID data, a few hundred steps without a member erase what it has taught
 stop if it stays away. The built-in trainer has more means, in being_alone.py and run_state/absent_classes.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from typing import Any

@@ -6,8 +6,6 @@ components (membership, links, exchanges, lifecycle and so on), each of which ca
 SETTLING is the phase of the final mean.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reports this node's metrics once a second, in the status that it gossips to peers and as a `status` log event."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

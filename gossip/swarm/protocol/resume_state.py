@@ -1,7 +1,5 @@
 """The protocol's part of a checkpoint: what a node's components save, and restore after a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Immutable settings of the protocol, for a whole run and for a single node."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, fields, replace
 from typing import Any

@@ -3,8 +3,6 @@
 The verdict "sound" means that the member passed, and "unsound" that it failed.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Mapping

@@ -6,8 +6,6 @@ run and the member. A report (`Thanks`) therefore cannot be changed later, or be
 The peers that a report credits are called its helpers. `node.vouching` collects the reports while a node runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import replace

@@ -12,8 +12,6 @@ exceeds the weight of our nodes. The weighting does not stop several long-standi
 member that exchanges without training. `gossip audit` detects these cases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -6,8 +6,6 @@ sends the difference; otherwise it sends absolute values. So if members add diff
 only the head is sent in full. The wire format is in codec/difference.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

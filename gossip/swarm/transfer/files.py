@@ -1,7 +1,5 @@
 """Stores model-sized data on disk, and reads it back one fragment at a time."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import itertools

@@ -4,8 +4,6 @@ protocol/ending/ decides which slices come from which peer. A slice of the mean 
 averages it, and then travels without loss (codec/mean_slice.py). So all members end with the same bits.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence

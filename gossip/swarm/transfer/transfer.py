@@ -7,8 +7,6 @@ Fragments have one of two encodings. The 8-bit encoding includes momentum and th
 Fragments are stored unchanged until all have arrived, so a download never corrupts the member's current model.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

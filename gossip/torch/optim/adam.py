@@ -1,7 +1,5 @@
 """Recognises variants of Adam by what they compute, and reads and writes their moments, which may be quantized."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import warnings

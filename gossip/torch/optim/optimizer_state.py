@@ -3,8 +3,6 @@
 The parameter groups stay as the program has made them, because its schedule sets them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Unwraps the user's optimizers, and hooks into their steps. Parameter groups may change at any time."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack

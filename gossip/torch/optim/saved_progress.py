@@ -4,8 +4,6 @@ The progress is stored as an entry of the first parameter group, because `load_s
 any hook. So a checkpoint can be loaded before this process joins the swarm as a member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any

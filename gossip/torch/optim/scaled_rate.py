@@ -4,8 +4,6 @@ The swarm uses this, for example, to raise the learning rate when more members t
 its own rate, the step that it has made is multiplied instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Advances PyTorch's learning rate schedulers, which count a member's own steps, to the swarm's progress."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterable, Iterator
 from typing import Any

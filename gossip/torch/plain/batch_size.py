@@ -1,7 +1,5 @@
 """Infers the batch size of a loop that does not show its DataLoader, from the model's inputs in the first steps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Draws a member's batches for `swarm.batches`, whose epochs end early when other members make a part of them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Sized
 from contextlib import suppress

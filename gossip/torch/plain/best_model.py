@@ -5,8 +5,6 @@ best score passes on its weights and its scores. A loop shows what it keeps by i
 and a file or a copy with "best" in its name, or else the only file that it has saved.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

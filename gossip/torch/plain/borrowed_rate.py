@@ -3,8 +3,6 @@
 A loop that sets the next epoch's rate at the end of each has not set the rate of the epoch to which it has jumped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Saves a plain loop's final model, for loop/saving/final_file.py."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

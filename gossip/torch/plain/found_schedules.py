@@ -4,8 +4,6 @@ Such a scheduler may be stepped after each step, each epoch, or only in a part o
 advanced only while the loop is seen to step it regularly, and by as much as the loop has skipped.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """What `swarm.range` and `swarm.batches` need of a swarm. `Swarm` provides it, and so does `Ranks` on every rank."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence, Sized
 from contextlib import AbstractContextManager
 from types import TracebackType

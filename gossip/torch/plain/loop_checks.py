@@ -1,7 +1,5 @@
 """Notices habits of a plain loop that do harm only in a swarm: a schedule or a seed that gossip cannot reach."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

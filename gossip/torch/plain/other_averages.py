@@ -1,7 +1,5 @@
 """Finds a moving average that is not exchanged: a plain copy of the model, or one that was made after `join`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

@@ -4,8 +4,6 @@ Such a loop computes its schedule from its counter, and saves in its last iterat
 progress, and the last count is held back until the final model is loaded. Steps after that are undone.
 """
 
-from __future__ import annotations
-
 import builtins
 import itertools
 import operator

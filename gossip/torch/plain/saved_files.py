@@ -3,8 +3,6 @@
 A file counts by its content, so that copies and renamed files are found, and another process's never are.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import importlib

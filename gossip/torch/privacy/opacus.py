@@ -5,8 +5,6 @@ are post-processing of the noised steps, and so have the same privacy guarantee.
 against the privacy budget.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import warnings

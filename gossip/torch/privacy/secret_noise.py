@@ -5,8 +5,6 @@ samplers read their attribute `generator` for each draw, so a property of their 
 that are made later, and a loader that is already being iterated. The program's other random numbers keep their seed.
 """
 
-from __future__ import annotations
-
 import functools
 import secrets
 from collections.abc import Callable

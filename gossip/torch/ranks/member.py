@@ -5,8 +5,6 @@ ranks know in advance, it shares the swarm's attributes (rendezvous.py), and bro
 (updates.py). So all ranks end their loops after the same step.
 """
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized

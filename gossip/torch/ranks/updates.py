@@ -3,8 +3,6 @@
 The new values travel, and not the changes, because rounding to 16 bits is random. Many tensors share one broadcast.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from typing import Any, NamedTuple

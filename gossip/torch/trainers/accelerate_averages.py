@@ -1,7 +1,5 @@
 """Finds the moving averages of a loop with Accelerate, and keeps their memory as long as on one machine."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ end early, and its step counter, schedulers and averages are advanced. It makes 
 whatever it does then still happens. It goes through the epochs that a latecomer has missed without stepping.
 """
 
-from __future__ import annotations
-
 import atexit
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Works out the steps and epochs of a loop with Accelerate: from `--steps`, its source, or its scheduler."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Sequence

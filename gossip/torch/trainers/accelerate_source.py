@@ -4,8 +4,6 @@
 arithmetic are evaluated, so that reading changes nothing.
 """
 
-from __future__ import annotations
-
 import ast
 import linecache
 import math

@@ -1,7 +1,5 @@
 """The callback for Hugging Face's Trainer that `hooks.trainer_callback` creates."""
 
-from __future__ import annotations
-
 import importlib
 import math
 import sys

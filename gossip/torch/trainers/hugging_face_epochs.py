@@ -5,8 +5,6 @@ can join the swarm and learn how many steps the shared run has. So this module o
 stack frame, as a debugger would.
 """
 
-from __future__ import annotations
-
 import math
 from types import FrameType
 from typing import Any

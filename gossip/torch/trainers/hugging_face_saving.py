@@ -1,7 +1,5 @@
 """Sees to what Hugging Face's Trainer saves: all members' best model, and a folder that members may share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from pathlib import Path

@@ -3,8 +3,6 @@
 The callback advances the trainer's epochs and learning rate schedules to match the swarm's progress.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ once the run has advanced by an epoch's steps, and skips the epochs that it has 
 Epochs are ended early only for shuffled data, because the last samples of unshuffled data would never be read.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import ExitStack
 from typing import Any

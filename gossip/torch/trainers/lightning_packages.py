@@ -1,7 +1,5 @@
 """Works with either of the two packages that hold Lightning. Their classes are alike, but unrelated."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from contextlib import suppress

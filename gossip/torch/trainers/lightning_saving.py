@@ -1,7 +1,5 @@
 """Sees to what Lightning saves: all members' best model, their weight averages, and a folder that they may share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial

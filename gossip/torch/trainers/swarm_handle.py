@@ -3,8 +3,6 @@
 A trainer is "extended" if it was given more epochs than its user had configured, so that it trains until the run ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import warnings

@@ -7,8 +7,6 @@ A step of the swarm is one fully accumulated batch (`nbs` images). The optimizer
 its own steps would not be proportional to the epochs.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ An upload is a copy from the CPU to a device, and a download is a copy back. The
 CUDA and MPS support, and that do not make the CPU wait for a result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 They are copied as bytes, since averaging or rounding would spoil permutations, masks, codebooks and variances.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import numpy as np

@@ -5,8 +5,6 @@ DistributedDataParallel's ranks take the first one's. A private member offers no
 offered, since a choice would show which of its values differ.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress

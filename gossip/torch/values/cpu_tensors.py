@@ -3,8 +3,6 @@
 That takes half the time of PyTorch's many small calls, which the loop would wait for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

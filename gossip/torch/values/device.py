@@ -4,8 +4,6 @@ The tensors' device only gathers blocks, sums groups of their values, and adds u
 (transfers.py). "Squares" are Adam's second moments.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -4,8 +4,6 @@ The summary, a sketch, holds the norm and a few random projections of each segme
 covers all values, and is computed on the tensor's own device.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 

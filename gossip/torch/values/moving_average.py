@@ -1,7 +1,5 @@
 """Finds the tensors of a moving average that a loop keeps outside its model. They are exchanged like buffers."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 PyTorch's tensor version counters cannot detect these changes, because writes through `.data` do not increment them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 

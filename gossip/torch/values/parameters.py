@@ -4,8 +4,6 @@ A model's description lists the names and shapes of the exchanged tensors. Membe
 (an exact hash), or by a sketch (random projections, which tolerate rounding).
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import operator

@@ -1,7 +1,5 @@
 """Lets a model hold other weights for a while."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -6,8 +6,6 @@ devices a bucket takes one upload and one blocking download. Additions to 16-bit
 then rounded.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Callable, Container, Iterator, Sequence

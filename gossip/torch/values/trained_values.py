@@ -1,7 +1,5 @@
 """Finds the values that a loop trains besides the model's trainable parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

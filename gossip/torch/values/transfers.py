@@ -4,8 +4,6 @@ On CUDA, uploads and downloads each have a stream of their own, so they overlap 
 devices have a single queue, and a fence waits for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

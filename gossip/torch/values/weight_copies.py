@@ -5,8 +5,6 @@ the model, which would undo the updates received from peers. These copies are re
 are the only tensors of an optimizer that are close to the weights.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

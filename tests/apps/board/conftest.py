@@ -1,7 +1,5 @@
 """Fixtures for the tests of the board in a browser."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from typing import Any

@@ -5,8 +5,6 @@ events. A "finding" is a warning about training, with what was observed ("saw"),
 ("try").
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

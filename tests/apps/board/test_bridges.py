@@ -1,7 +1,5 @@
 """Tests exports to TensorBoard, MLflow and W&B with their real packages. A test is skipped without its package."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

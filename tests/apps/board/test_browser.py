@@ -4,8 +4,6 @@ The board is the web dashboard that `gossip board` serves. The "saved page" is i
 file that runs the model without a server.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Follows a program's run from start to end in a browser, with `gossip board`, `gossip run` and the queue."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

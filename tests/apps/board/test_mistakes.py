@@ -3,8 +3,6 @@
 In a report, "is_working" means that an evaluation is pending, and "said" holds a message for the user.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests the board's pages in a browser, on run folders that the tests write."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

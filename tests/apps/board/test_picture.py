@@ -1,7 +1,5 @@
 """Tests that `gossip predict`, the web dashboard ("board") and its JavaScript preprocess images identically."""
 
-from __future__ import annotations
-
 import base64
 import io
 from pathlib import Path

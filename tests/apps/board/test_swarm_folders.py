@@ -1,7 +1,5 @@
 """Tests that the folders of one swarm's members, and of their jobs, are shown as one run."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Builds directory entries for tests, signed with fixed keys."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the directory server conforms to openapi.json and escapes untrusted text."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

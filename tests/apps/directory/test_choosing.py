@@ -1,7 +1,5 @@
 """Tests choosing the publicly listed training run that would gain most from one more machine."""
 
-from __future__ import annotations
-
 from entries import HOUR, NOW, entry
 
 from gossip.apps.directory.choosing import best_run_to_help, hours_saved

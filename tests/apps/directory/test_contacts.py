@@ -1,7 +1,5 @@
 """Tests the addresses ("contacts") that a run's nodes report to the server that lists public runs."""
 
-from __future__ import annotations
-
 from gossip.apps.directory.contacts import CONTACT_TTL_S, CONTACTS_MAX, Contact, Contacts
 from gossip.apps.directory.publishing import is_local
 from gossip.swarm.protocol.interface.routes import meeting_point_address

@@ -1,7 +1,5 @@
 """Tests that directory entries are accepted only as their owner signed them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 `trainings` returns the runs that a directory lists.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

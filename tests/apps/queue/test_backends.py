@@ -4,8 +4,6 @@ On a cluster with hyper-threading, wrong options would start several copies of a
 test_remote_process.py has no hyper-threading and cannot reveal that, so the options are checked here.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from gossip.apps.queue.backends import SlurmBackend

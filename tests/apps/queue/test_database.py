@@ -1,7 +1,5 @@
 """Tests the queue's database on limited file systems, and with files from earlier versions."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

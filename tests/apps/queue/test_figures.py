@@ -1,7 +1,5 @@
 """Tests parsing metrics from the output formats of common training programs."""
 
-from __future__ import annotations
-
 import math
 import time
 

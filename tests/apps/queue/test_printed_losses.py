@@ -1,7 +1,5 @@
 """Tests that failures are detected from printed losses, without false alarms for healthy programs."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable, Iterator

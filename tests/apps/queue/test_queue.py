@@ -4,8 +4,6 @@ A job's supervisor is the process that starts the job's command and records its 
 just before its supervisor is started.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -3,8 +3,6 @@
 A job's supervisor is the process that starts the job's command and records its result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests remote jobs against a real sshd and a real Slurm cluster, both in network namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests the systemd unit that resumes the queue after a reboot."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests early stopping in sweeps: a trial is stopped if its best accuracy is below the other trials' median."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

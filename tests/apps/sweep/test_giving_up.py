@@ -1,7 +1,5 @@
 """Tests that a sweep's early stopping compares a trial with all other trials, including those already stopped."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests "promotion": writing a sweep trial's hyperparameters into the experiment file, keeping its comments."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the ranking of a sweep's trials."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.apps.sweep.ranking import TrialProgress, progress_from_record, ranking

@@ -1,7 +1,5 @@
 """Tests parsing a sweep's search space, its error messages, and grid and random search."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a sweep's file and options are fully validated before training starts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

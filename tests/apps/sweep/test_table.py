@@ -1,7 +1,5 @@
 """Tests a sweep's results table and progress lines, including on narrow terminals."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -4,8 +4,6 @@ The setting `data.sample` selects a subset of the training data. A trial's "budg
 it processes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Fakes of a volunteer's machine for tests: /dev and /sys in a folder, and D-Bus with canned replies."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

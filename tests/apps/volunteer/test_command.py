@@ -1,7 +1,5 @@
 """Tests the options and installation of `gossip volunteer`, without starting to train."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

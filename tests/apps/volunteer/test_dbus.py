@@ -1,7 +1,5 @@
 """Tests D-Bus calls against a private dbus-daemon, and against servers that hang."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests parsing and matching the daily time window of --hours."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import pytest

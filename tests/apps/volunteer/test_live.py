@@ -1,7 +1,5 @@
 """End-to-end tests of `gossip volunteer` with real nodes: joining, pausing on user input, resuming and finishing."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Callable, Iterator

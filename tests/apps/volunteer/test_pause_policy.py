@@ -1,7 +1,5 @@
 """Tests when a volunteer pauses, and the reason that it gives."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the detection of battery power, metered connections and saturated connections."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the detection of user activity through terminals, D-Bus, X11 and Wayland."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

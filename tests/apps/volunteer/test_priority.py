@@ -1,7 +1,5 @@
 """Tests running a process at the lowest priority, and on a share of the cores."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests how a volunteer lists, chooses and remembers runs."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests a volunteer's status line and its JSON output."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

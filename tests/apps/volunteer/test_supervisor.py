@@ -1,7 +1,5 @@
 """Tests the main loop ("supervisor") of `gossip volunteer`, with a small script in place of the training node."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Tests the network traffic caps of `gossip volunteer`, and how a node's traffic is counted against them."""
 
-from __future__ import annotations
-
 from datetime import date, datetime
 from pathlib import Path
 from typing import Any

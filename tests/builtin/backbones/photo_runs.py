@@ -3,8 +3,6 @@
 The model is a linear classifier on the features of the tiny test backbone (tiny_backbone.py).
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

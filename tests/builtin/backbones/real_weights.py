@@ -3,8 +3,6 @@
 Import it as `from real_weights import real_weights as real_weights`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Compares the backbones' kernels with NumPy. The tests are slow only because the kernels must be compiled."""
 
-from __future__ import annotations
-
 import math
 from concurrent.futures import ThreadPoolExecutor
 

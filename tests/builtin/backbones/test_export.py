@@ -1,7 +1,5 @@
 """Tests the ONNX export of a classifier and its pretrained backbone as one graph, from pixels to logits."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Compares both backbones' forward passes with PyTorch, using the real weights."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@
 and `in_form` prepares a joining member's data to match the swarm's recipe.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import shutil

@@ -3,8 +3,6 @@
 The test model classifies red and blue photos correctly, and never predicts green.
 """
 
-from __future__ import annotations
-
 import base64
 import csv
 import shutil

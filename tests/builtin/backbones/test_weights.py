@@ -1,7 +1,5 @@
 """Tests loading weights from folders, caches and a fake Hugging Face hub on localhost."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

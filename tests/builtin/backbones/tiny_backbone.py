@@ -3,8 +3,6 @@
 Its features are the mean colours of an image's four quadrants, multiplied by a fixed random matrix.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

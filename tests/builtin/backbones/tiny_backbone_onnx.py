@@ -1,7 +1,5 @@
 """The ONNX graph of the test backbone in tiny_backbone.py."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.builtin.backbones.kernels.layers import MEAN, STD

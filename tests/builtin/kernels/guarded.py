@@ -4,8 +4,6 @@ Usage: python guarded.py end|begin. The argument says which end of each array to
 random ones of test_step.py.
 """
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import math

@@ -6,8 +6,6 @@ Activations are float64[n, height, width, channels]; a dense layer gives height 
 as a residual connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import numpy as np

@@ -3,8 +3,6 @@
 It checks the gradients of several models against NumPy, trains each for a few steps, and saves the parameters.
 """
 
-from __future__ import annotations
-
 import sys
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests augmentation against a NumPy reference, and that its random draws are uniform and reproducible."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -3,8 +3,6 @@
 Samples are processed in groups of 16, with one sample in each lane of a SIMD vector.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

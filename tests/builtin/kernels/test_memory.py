@@ -1,7 +1,5 @@
 """Tests that kernels, which have no bounds checks, never access memory outside their arrays."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

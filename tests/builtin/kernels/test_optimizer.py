@@ -1,7 +1,5 @@
 """Tests the optimizer and clipping kernels against float64 formulas. See also ../training/test_optimizer.py."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

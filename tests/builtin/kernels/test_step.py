@@ -4,8 +4,6 @@
 as a residual connection.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The micro-kernel computes one tile of a matrix product: a few rows of 16-float vectors that stay in registers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

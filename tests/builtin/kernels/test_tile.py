@@ -7,8 +7,6 @@ output (ADD). `finish` selects how the result is stored: unchanged (PLAIN), afte
 forward activation is not positive (MASKED, the backward pass of a ReLU).
 """
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

@@ -7,8 +7,6 @@ python -c "from gossip.builtin.models import winograd_accuracy as w; import goss
 k.link(); print([w.error(m, c, c, taps) for m, taps in ((2, 3), (4, 3), (4, 5)) for c in (16, 64, 128)])"
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from test_step import assert_matches_reference, random_samples

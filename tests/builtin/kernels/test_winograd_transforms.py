@@ -1,7 +1,5 @@
 """Tests Winograd's constant matrices in exact arithmetic, and the generated code that applies them."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import numpy as np

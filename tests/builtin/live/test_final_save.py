@@ -1,7 +1,5 @@
 """Tests that a node whose disk is full keeps its final model and tries again. Time is virtual."""
 
-from __future__ import annotations
-
 import errno
 import math
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Tests the warning that a node prints when it ignores the user's data folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

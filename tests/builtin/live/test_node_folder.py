@@ -1,7 +1,5 @@
 """Tests how a node chooses its run folder, and which settings it restores from that folder after a restart."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

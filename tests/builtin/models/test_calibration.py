@@ -1,7 +1,5 @@
 """Tests that calibration recovers known probabilities, and that pooled summaries agree with pooled samples."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

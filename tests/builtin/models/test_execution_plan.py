@@ -6,8 +6,6 @@ saves an activation, and "add NAME" adds it back as a residual connection. The t
 mask is applied (MASKED) or not (PLAIN).
 """
 
-from __future__ import annotations
-
 import itertools
 import tracemalloc
 

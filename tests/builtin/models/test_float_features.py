@@ -1,7 +1,5 @@
 """Tests that a model accepts float32 features as well as uint8 pixels."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

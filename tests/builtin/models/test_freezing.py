@@ -4,8 +4,6 @@ A parameter is named LAYER_INDEX.KIND.NAME, so the glob pattern "?.*" freezes la
 an activation, and "add NAME" adds it back as a residual connection.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import numpy_reference
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a large batch is split into cache-sized micro-batches without changing its gradient."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

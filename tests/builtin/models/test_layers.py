@@ -3,8 +3,6 @@
 The layer "mark NAME" saves an activation, and "add NAME" adds it back as a residual connection.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.builtin.models.layers import ACTIVATIONS_MAX, PRESETS, preset_layers, resolve_layers, size

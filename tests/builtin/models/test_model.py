@@ -3,8 +3,6 @@
 `x` is the flat vector of all model parameters.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -3,8 +3,6 @@
 The layer "mark NAME" saves an activation, and "add NAME" adds it back as a residual connection.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests the self-describing model file: round trips, compatibility, and errors for damaged files."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import struct

@@ -3,8 +3,6 @@
 In the result of `pretrained_parameters`, `fresh` lists the parameters that must be initialised randomly.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

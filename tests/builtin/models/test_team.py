@@ -3,8 +3,6 @@
 A team is a model's thread pool: the calling thread and its helper threads.
 """
 
-from __future__ import annotations
-
 import gc
 import threading
 import time

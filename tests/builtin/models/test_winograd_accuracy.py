@@ -4,8 +4,6 @@ m is the output tile size of Winograd's F(m x m, 3 x 3). A larger m is faster bu
 convolution.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Writes a data set without and with an unusual extra sample, in each format and container that has a schema."""
 
-from __future__ import annotations
-
 import bz2
 import csv
 import gzip

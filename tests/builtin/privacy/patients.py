@@ -1,7 +1,5 @@
 """Writes a made-up table of patients with numbers, categories, dates and missing values."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

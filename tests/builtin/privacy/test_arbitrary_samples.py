@@ -11,8 +11,6 @@ other samples must be read alike.
 converts a joining member's data to that swarm's input format.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections import Counter

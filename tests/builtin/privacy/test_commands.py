@@ -4,8 +4,6 @@ The noised statistics are computed in the test process, so conftest.py can seed 
 from the local data (`Own`) of its founder.
 """
 
-from __future__ import annotations
-
 import json
 import queue
 import threading

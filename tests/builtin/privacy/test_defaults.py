@@ -1,7 +1,5 @@
 """Without any option, one person's words stay private, and so do data that have had --epsilon."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ A `Mechanism` adds Gaussian noise to statistics and tracks the privacy budget. I
 differential privacy: a larger mu means less noise.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from statistics import NormalDist

@@ -1,7 +1,5 @@
 """Tests that the guards count groups if groups are protected, and that renaming does not hide a second release."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from pathlib import Path

@@ -8,8 +8,6 @@ privacy.
 `Own` describes one member's local data, and `begin_with` starts a swarm from the founder's data.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Callable

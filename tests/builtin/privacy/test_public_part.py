@@ -7,8 +7,6 @@ release spends privacy budget. The ledger records all releases.
 converts a joining member's data to that swarm's input format.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

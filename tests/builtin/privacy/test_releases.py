@@ -7,8 +7,6 @@ compose to a total of 12.2.
 converts a joining member's data to that swarm's input format.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for backups to a folder or through a command, and for how their failures are reported."""
 
-from __future__ import annotations
-
 import os
 import queue
 import shlex

@@ -3,8 +3,6 @@
 The input of `class_report` maps each class to (correct predictions, held-out samples). "Skewed" means imbalanced.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.builtin.runs.class_report import class_lines, class_notes, class_report, score_to_rank

@@ -1,7 +1,5 @@
 """Tests for the analysis of misclassified samples."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

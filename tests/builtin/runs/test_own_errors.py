@@ -3,8 +3,6 @@
 A score is (class index, correct predictions, samples).
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

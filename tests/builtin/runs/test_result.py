@@ -3,8 +3,6 @@
 The baseline trains on one shard without any peers.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

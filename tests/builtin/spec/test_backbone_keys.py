@@ -1,7 +1,5 @@
 """Tests for the experiment settings model.backbone and model.backbone_sha256."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 `Network.calls` counts the images that the tests' tiny backbone has processed.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import Counter

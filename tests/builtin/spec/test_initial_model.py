@@ -3,8 +3,6 @@
 The canonical form of an experiment is the JSON text of the settings that all nodes must share.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -5,8 +5,6 @@ converts a joining member's data to that swarm's input format. The swarm's recip
 see it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -3,8 +3,6 @@
 Each member has its own table. The swarm's recipe describes the columns and ranges that all members use.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for the model and training settings that are suggested for a user's arrays."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Test helper that downloads one trainer's model to another trainer, without a network."""
 
-from __future__ import annotations
-
 from gossip.builtin.training.trainer import Trainer
 
 

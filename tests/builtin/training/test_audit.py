@@ -4,8 +4,6 @@ The member sends its `Work`: its recent losses, its parameters and one gradient.
 finds the work "sound", "unsound" or "unclear". tests/sim/test_lazy_members.py audits whole swarms.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that batches are augmented only in training, and are reproducible after a restart."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that a model is built with the settings of its experiment file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -3,8 +3,6 @@
 `is_own` marks a member's private data, as opposed to a data set that all members share.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

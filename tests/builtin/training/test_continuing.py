@@ -1,7 +1,5 @@
 """Tests that a table's model gives true probabilities, and that `--init` continues it. Trains without a network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ Deflation is a preconditioner that shrinks each weight matrix's gradient along i
 processes large matrices in *bands* of rows.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

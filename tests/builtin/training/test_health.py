@@ -4,8 +4,6 @@ A *finding* is a reported problem. The *chance loss* is the loss of uniform pred
 means that one node's samples contradict the data of the other nodes.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Compilation is divided into named *warm-up steps*. The step that is named "a step" compiles the training step.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

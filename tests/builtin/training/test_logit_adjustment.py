@@ -1,7 +1,5 @@
 """Tests the correction for a member's class shares: its gradient, its ratios, and when it applies."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

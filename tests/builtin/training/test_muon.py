@@ -1,7 +1,5 @@
 """Tests Muon against the published iteration in float64, and which parameters it applies to."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

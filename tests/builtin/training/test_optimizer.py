@@ -1,7 +1,5 @@
 """Tests the optimizers against float64 references, and their state in checkpoints, downloads and exchanges."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

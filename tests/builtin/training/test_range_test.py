@@ -1,7 +1,5 @@
 """Tests that the learning-rate range test detects divergence, and suggests a good rate or else no rate."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 test_optimizer.py checks that optimizers do not train the running statistics.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that `warm_up` compiles every kernel that a run needs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

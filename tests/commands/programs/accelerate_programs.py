@@ -1,7 +1,5 @@
 """Loops with Accelerate in the styles of common examples. They fit a line, and know nothing of gossip."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Callable

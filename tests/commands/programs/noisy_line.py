@@ -1,7 +1,5 @@
 """Fits a line by SGD on noisy batches, and writes a log and checkpoints. It stops at the step that STOP_AT names."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests unedited loops with Accelerate, whose members are threads."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

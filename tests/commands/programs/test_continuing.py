@@ -1,7 +1,5 @@
 """Tests that a program under `gossip run` saves when stopped, continues, and fails without the common model."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Tests that a program under `gossip run` either joins or fails, however it is started."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
@@ -73,9 +71,10 @@ def test_signals_pass_through_the_parent_of_a_wrapper(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_python_without_gossip_stops_before_training(tmp_path: Path) -> None:
+@pytest.mark.parametrize("error", ["ImportError", "NameError"], ids=["no dependencies", "older Python"])
+def test_python_that_cannot_import_gossip_stops_before_training(tmp_path: Path, error: str) -> None:
     (tmp_path / "gossip_dependencies").mkdir()
-    (tmp_path / "gossip_dependencies" / "msgspec.py").write_text("raise ImportError('no msgspec')")
+    (tmp_path / "gossip_dependencies" / "msgspec.py").write_text(f"raise {error}('no msgspec')")
     (tmp_path / "keras.py").touch()
     code = "import sys; sys.path.insert(0, 'gossip_dependencies'); import keras; print('trains')"
     output = finish(start(tmp_path, "--", sys.executable, "-c", code), 1)

@@ -1,7 +1,5 @@
 """Tests `gossip run --nodes` with live members."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests `gossip plan -- COMMAND` with real programs."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests `gossip run` with programs that know nothing of gossip."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

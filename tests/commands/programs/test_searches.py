@@ -1,7 +1,5 @@
 """Tests that a search's trials run alone, and that the members then train with the same values."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

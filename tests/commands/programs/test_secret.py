@@ -1,7 +1,5 @@
 """Tests `gossip run --secret`, with which containers form a swarm without passing a ticket."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A ticket reaches the user, but neither a tracker nor the list of processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

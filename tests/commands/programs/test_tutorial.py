@@ -1,7 +1,5 @@
 """Follows docs/tutorials/fine-tuning.md on the CPU: two live members, the plan, and the picture."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """Tests `gossip run` with ultralytics, whose telemetry and downloads are switched off."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

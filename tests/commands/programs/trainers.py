@@ -4,8 +4,6 @@ The program in the folder "first" waits after five steps until the one in "secon
 own, each sees only two of the four inputs. Lightning trains in as many processes as the variable DEVICES says.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

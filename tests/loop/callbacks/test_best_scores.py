@@ -1,7 +1,5 @@
 """Tests that saved checkpoints keep their rank when the members behind a pooled loss change."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.loop.callbacks.best_scores import ScoreHistory

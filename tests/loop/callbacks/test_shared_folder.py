@@ -1,7 +1,5 @@
 """Tests that members in one output folder keep out of each other's way."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

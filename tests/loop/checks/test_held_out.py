@@ -1,7 +1,5 @@
 """Tests that a member is refused if it would train on another's held-out rows, and only then."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A loop without steps is told when it may be stuck, and is left alone while it warms up."""
 
-from __future__ import annotations
-
 from gossip.loop.checks.idle_watch import IdleWatch
 
 

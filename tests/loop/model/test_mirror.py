@@ -4,8 +4,6 @@ Training steps change the model, and exchanges change the copy. A sync must pres
 one bucket at a time. The test model has 700 weights, and its copy is padded to 768.
 """
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

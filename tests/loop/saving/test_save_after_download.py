@@ -1,7 +1,5 @@
 """Tests that a member's run folder has the swarm's model as soon as the member has."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for how long a regular save holds up a step, with a clock that only the test advances."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that members divide a stream without gaps or repeats, with news that arrive late."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 

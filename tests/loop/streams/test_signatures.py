@@ -1,7 +1,5 @@
 """Tests which streams count as having the same order."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.loop.streams.signatures import checksums, is_same_order, signature

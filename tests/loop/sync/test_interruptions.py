@@ -3,8 +3,6 @@
 The KeyboardInterrupt must reach the user. The job must not be lost, because the user may continue training.
 """
 
-from __future__ import annotations
-
 import queue
 import signal
 from collections.abc import Iterator

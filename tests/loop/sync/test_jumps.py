@@ -1,7 +1,5 @@
 """Tests the detection of weights that a training loop has replaced by unrelated ones."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.loop.sync.jumps import JumpDetector

@@ -1,7 +1,5 @@
 """Tests which Slurm and PBS variables a queued command inherits from the batch job in which it was added."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

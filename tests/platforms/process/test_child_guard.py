@@ -1,7 +1,5 @@
 """Tests that ChildGuard kills a command whenever its parent ends, and does not affect it otherwise."""
 
-from __future__ import annotations
-
 import os
 import select
 import shlex

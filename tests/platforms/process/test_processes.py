@@ -1,7 +1,5 @@
 """Tests identifying background processes by their records, and stopping them with SIGTERM before SIGKILL."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

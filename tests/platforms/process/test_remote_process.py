@@ -1,7 +1,5 @@
 """Tests the supervisor script that wraps a remote command, with the shells that different hosts have."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

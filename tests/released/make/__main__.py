@@ -8,8 +8,6 @@ only together with that promise. It needs the packages of `make install-tests`.
 Stored files are never made again. The code that made one is in the git history of this folder.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 A format that an earlier release has stored, and that has not changed, need not be stored again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

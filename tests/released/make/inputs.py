@@ -1,7 +1,5 @@
 """Generates typical user inputs: pictures, tables and experiments."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs the nodes and commands that write a release's files, as subprocesses."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the owner's key file, signed commands, and the confirmation prompt of `gossip stop --run`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -4,8 +4,6 @@ A `Person` is a user's identity. Each of its nodes in a swarm gets a number, fro
 derived. `NodeNumber` reserves such a number while the node runs.
 """
 
-from __future__ import annotations
-
 import io
 import shutil
 from pathlib import Path

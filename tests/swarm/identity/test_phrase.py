@@ -1,7 +1,5 @@
 """Tests that a twelve-word recovery phrase restores its secret, and that typos are detected."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -3,8 +3,6 @@
 tests/torch/test_exchange.py overrides them with stores that are backed by PyTorch tensors.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.swarm.mixing.members import NewStore, array_store, device_store

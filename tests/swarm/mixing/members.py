@@ -3,8 +3,6 @@
 The helpers encode and decode every message, as if it crossed a network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 A *survey* measures the drift of some blocks before a node *offers* blocks to a peer for averaging.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

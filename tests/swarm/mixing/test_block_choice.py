@@ -3,8 +3,6 @@
 These tests cover the criteria other than drift.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests how members with private data build a representative set of shared samples, and judge updates on it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

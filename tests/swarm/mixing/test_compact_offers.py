@@ -6,8 +6,6 @@ with the *syndrome* of an error-correcting code. The reply, the *answer*, holds 
 Huffman code.
 """
 
-from __future__ import annotations
-
 import zlib
 
 import numpy as np

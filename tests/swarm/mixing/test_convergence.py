@@ -3,8 +3,6 @@
 Most tests use only `ArrayStore`, the faster of the two parameter stores.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that frozen parameters are neither sent nor changed by exchanges."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

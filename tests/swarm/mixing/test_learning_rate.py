@@ -1,7 +1,5 @@
 """Tests the factor on a member's learning rate, on a model whose steps and exchanges the test makes up."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

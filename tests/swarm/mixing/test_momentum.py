@@ -3,8 +3,6 @@
 A block's *peak* is its largest magnitude.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

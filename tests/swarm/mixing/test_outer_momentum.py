@@ -3,8 +3,6 @@
 The step is MU times the block's movement since its *anchor*, its value at its last exchange.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

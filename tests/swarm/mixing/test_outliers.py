@@ -6,8 +6,6 @@ peer is its only peer, it cannot tell which of the two is faulty, so the peer is
 how far its own steps move its model between two updates.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

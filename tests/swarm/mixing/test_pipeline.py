@@ -1,7 +1,5 @@
 """Tests the queues between a streamed model and the threads that average copies of its blocks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

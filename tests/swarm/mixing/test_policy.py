@@ -4,8 +4,6 @@ That knowledge includes which peers have sent harmful updates, and how non-IID t
 *heterogeneity*). With `is_own`, a node has private data, and judges peers by their distance rather than by the loss.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ The fixtures in conftest.py run each test on both parameter stores. `DeviceStore
 one *slice* of the model at a time. tests/torch/test_exchange.py runs the same tests on PyTorch tensors.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -3,8 +3,6 @@
 The members must end with the variance of their pooled samples, not with the mean of their variances.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

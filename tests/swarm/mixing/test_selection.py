@@ -1,7 +1,5 @@
 """Tests the selection of the highest scores."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

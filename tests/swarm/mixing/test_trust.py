@@ -5,8 +5,6 @@ is *persistent* if its updates keep pointing in the same direction. The *baselin
 longest-known peers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import numpy as np

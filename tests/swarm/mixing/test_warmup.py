@@ -1,7 +1,5 @@
 """Tests that a user's loop learns when its start waits for the compiler."""
 
-from __future__ import annotations
-
 import numba
 import pytest
 

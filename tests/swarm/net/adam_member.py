@@ -5,8 +5,6 @@ Prints its ticket, and finally its relative loss.
 Usage: python adam_member.py FOLDER [TICKET]
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

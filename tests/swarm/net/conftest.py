@@ -1,7 +1,5 @@
 """Provides `make_node`, which creates loopback nodes and closes them after the test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

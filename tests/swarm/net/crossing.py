@@ -3,8 +3,6 @@
 A real TCP simultaneous open almost never works on loopback, where a SYN to a closed port is refused immediately.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

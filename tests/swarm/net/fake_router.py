@@ -1,7 +1,5 @@
 """A fake home router on loopback that speaks PCP, NAT-PMP and UPnP, and can imitate the faults of real routers."""
 
-from __future__ import annotations
-
 import re
 import select
 import socket

@@ -1,7 +1,5 @@
 """Test helpers: transports on loopback, and polling until a condition holds instead of sleeping."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

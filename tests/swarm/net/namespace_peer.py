@@ -6,8 +6,6 @@ kernel.
 Arguments: the role (listen or dial), the listener's IP, the network interface, and the seconds of traffic.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -1,7 +1,5 @@
 """Tests for validating and normalising addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.errors import SpecError

@@ -1,7 +1,5 @@
 """Tests that a client tries each of a member's addresses in turn."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the addresses that a transport listens at, advertises and dials."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

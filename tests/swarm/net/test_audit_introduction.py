@@ -3,8 +3,6 @@
 In an introduction, a member that is connected to both sides tells the auditor at which address to reach the target.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -3,8 +3,6 @@
 On loopback the links are relayed. tests/homes covers real hole punching through NAT routers.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 

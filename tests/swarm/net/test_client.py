@@ -1,7 +1,5 @@
 """Tests that a client collects members' names and confirmations over real links."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

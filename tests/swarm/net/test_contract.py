@@ -1,7 +1,5 @@
 """Contract tests for the Transport interface, run against both ZeroMQ and the simulated network."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable, Iterator
 from typing import Any

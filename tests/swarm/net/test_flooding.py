@@ -4,8 +4,6 @@ Each peer's public key and each IP address has a budget of CPU time. New connect
 (`on_discarded_message`) are charged to it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Tests for choosing the addresses to advertise, and for detecting VPNs and virtual networks."""
 
-from __future__ import annotations
-
 import ipaddress
 from pathlib import Path
 from types import SimpleNamespace

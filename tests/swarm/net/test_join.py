@@ -4,8 +4,6 @@ A seed admits the newcomer with a welcome message, which holds the swarm's secre
 spec). `start_or_join` founds a swarm if its ticket argument is None, and otherwise joins a swarm.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable

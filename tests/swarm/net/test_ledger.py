@@ -1,7 +1,5 @@
 """Tests for the on-the-wire size formulas, and for the traffic counters in `Ledger`."""
 
-from __future__ import annotations
-
 from gossip.swarm.net.ledger import (
     HEARTBEAT_BYTES,
     OTHER_PEERS_KEY,

@@ -3,8 +3,6 @@
 Two nodes run in separate network namespaces, joined by a veth pair.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ The parsers get seeded random input, and the rate limits run in virtual time. An
 connection, which carries a one-time token.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import random
 import struct

@@ -6,8 +6,6 @@ gets the other's address, and a one-time token for the relay.
 Among the server's counters, `waiting` counts the registered nodes, and `replayed` counts invalid proofs and tokens.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import socket

@@ -1,7 +1,5 @@
 """Tests that host names are resolved in the background, so that a slow name server blocks nothing else."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

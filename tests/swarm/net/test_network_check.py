@@ -1,7 +1,5 @@
 """Tests for the network measurements of `gossip doctor`."""
 
-from __future__ import annotations
-
 import pytest
 from loopback import MakeNode, connect
 

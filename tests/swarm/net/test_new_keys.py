@@ -4,8 +4,6 @@ The swarm key is the secret that all members share. Tickets are derived from it,
 tickets.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from pathlib import Path

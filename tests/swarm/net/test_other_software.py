@@ -3,8 +3,6 @@
 Also tests that unusual traffic, DNS entries and networks do not leak memory or descriptors, or break links.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

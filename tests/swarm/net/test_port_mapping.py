@@ -1,7 +1,5 @@
 """Tests port mapping against a fake router on loopback. tests/homes repeats this with a real router daemon."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import queue

@@ -1,7 +1,5 @@
 """Tests for TCP hole punching, and for the fixed source port that it needs. tests/homes covers real routers."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The hello is the dialer's first message. It proves that the dialer holds a permi
 the swarm's secret key, and carries the hash of the dialer's experiment settings (the spec).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

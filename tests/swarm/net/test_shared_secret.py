@@ -1,7 +1,5 @@
 """Tests for `--secret`: the keys derived from a shared secret, and which run folder a node resumes."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 After ZeroMQ's CURVE handshake, a client must prove that it has a ticket in its first message, the hello.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

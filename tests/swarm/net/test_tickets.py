@@ -1,7 +1,5 @@
 """Tests that tickets still parse after being mailed or pasted, and that corruption is detected."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import textwrap

@@ -1,7 +1,5 @@
 """Tests for ZmqTransport over loopback: links, message delivery, limits and shutdown."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -4,8 +4,6 @@ A hello and a welcome are the first two messages on a link. A greeting states a 
 is a member's membership record, which contains its `Status`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections.abc import Sequence

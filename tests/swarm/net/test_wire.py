@@ -1,7 +1,5 @@
 """Tests that decoding a peer's bytes either returns a message or raises PeerError."""
 
-from __future__ import annotations
-
 import random
 
 import msgpack

@@ -1,7 +1,5 @@
 """Hypothesis strategies that generate valid control messages."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from gossip.swarm.protocol.interface import messages as msg

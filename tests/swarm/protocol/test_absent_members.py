@@ -1,7 +1,5 @@
 """Tests what a user's loop does about members that leave, fall silent, or return with a model that is further."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of bans: a banned member is told of its ban, and no node connects to it or averages with it afterwards."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the automatic batch size, which follows the members' reported throughput."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

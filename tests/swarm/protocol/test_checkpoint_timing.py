@@ -1,7 +1,5 @@
 """Tests of when checkpoints are requested, and how failures are reported."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from typing import Any

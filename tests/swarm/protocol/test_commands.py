@@ -3,8 +3,6 @@
 Each command writes one *register*, such as the run state or the learning rate. The highest sequence number wins.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -3,8 +3,6 @@
 A *packet train* is a node's first three messages (offers), sent back to back to measure the bandwidth.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.swarm.protocol.exchanging.config import DEFAULTS

@@ -1,7 +1,5 @@
 """Tests how far a node goes beyond the exchanges that the update rule needs, and what it names as its limit."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

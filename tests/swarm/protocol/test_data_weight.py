@@ -1,7 +1,5 @@
 """Tests of the weights that make each member count as much as its data, whatever its speed."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -6,8 +6,6 @@ The third argument of `Donor.on_request` says whether the donor has a model to s
 used up its upload cap.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

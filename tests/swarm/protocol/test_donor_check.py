@@ -1,7 +1,5 @@
 """Tests of how a joining node detects bad *donors*, the members from which it downloads parts of the model."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the warning about two processes that use the same key."""
 
-from __future__ import annotations
-
 from gossip.swarm.protocol.connections.duplicate_keys import REPLACEMENT_WINDOW_S, WARNING_INTERVAL_S, DuplicateKeys
 from gossip.swarm.protocol.interface.events import Emit
 

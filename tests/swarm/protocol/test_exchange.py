@@ -7,8 +7,6 @@ The arguments of `Exchanges.begin` are the peer, the fraction of the model to of
 seconds, and the current time.
 """
 
-from __future__ import annotations
-
 from gossip.swarm.protocol.exchanging.config import DEFAULTS
 from gossip.swarm.protocol.exchanging.exchange import ANSWERING_MAX, LATE_MAX, OPEN_MAX, Exchanges
 from gossip.swarm.protocol.interface import events as ev

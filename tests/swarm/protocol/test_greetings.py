@@ -3,8 +3,6 @@
 A *client* is a program that connects to a node without joining the swarm.
 """
 
-from __future__ import annotations
-
 import random
 
 from gossip.swarm.protocol.interface.messages import GREETINGS_MAX, Greeting, GreetingsRequest, State, Status, Update

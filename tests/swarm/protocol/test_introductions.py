@@ -1,7 +1,5 @@
 """Tests of introductions, by which a common neighbour helps two members behind NAT to hole-punch a link."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

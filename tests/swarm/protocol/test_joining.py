@@ -4,8 +4,6 @@ A *joiner* is a newcomer. The *state* is the model with its momentum. A few *aud
 donors, and a final *comparison* evaluates the loss with and without each donor's fragments.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The founder has no seeds. SETTLING is the phase in which members average their models after training.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field

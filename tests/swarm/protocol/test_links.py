@@ -3,8 +3,6 @@
 *Rotation* periodically replaces one link.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Tests of how dead and departed members expire from the member table."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -5,8 +5,6 @@ is *first-hand* if it describes its sender. A member that is suspected of a cras
 *incarnation*, a version number. A *probe* is a ping.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

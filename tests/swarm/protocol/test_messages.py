@@ -1,7 +1,5 @@
 """Tests that messages validate their fields on construction, so that invalid messages cannot be sent or received."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the averaging of the models' progress between two members, message by message."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -3,8 +3,6 @@
 `PickBlocks` is a node's request to its trainer to encode an offer.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of partition detection: members lost at the same time are redialed far more often than one lost member."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

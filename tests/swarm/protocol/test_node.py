@@ -4,8 +4,6 @@ A *joiner* is a newcomer, and the *state* is the model that it downloads. SETTLI
 their models after training.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random

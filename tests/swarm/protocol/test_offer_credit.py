@@ -3,8 +3,6 @@
 In these tests, a normal offer has 20 blocks, and the whole model has 400.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

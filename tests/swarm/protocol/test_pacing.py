@@ -6,8 +6,6 @@ first three offers form a *packet train*, which measures the bandwidth. `SetPeri
 reports of the trainer.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

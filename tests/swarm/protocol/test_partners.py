@@ -3,8 +3,6 @@
 The partner is random, but each *block* of parameters is averaged with a node's partners in a fixed cyclic order.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests the plan of a final mean."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.swarm.protocol.ending.plan import Plan

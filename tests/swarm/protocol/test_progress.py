@@ -1,7 +1,5 @@
 """Tests of a run's progress, by samples or by time, and of how the run ends."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """Tests of queueing delay estimation from time stamps, under clock offset, clock drift and false stamps."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

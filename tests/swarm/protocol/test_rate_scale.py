@@ -1,7 +1,5 @@
 """Tests what a node tells its trainer about the other members."""
 
-from __future__ import annotations
-
 import math
 import random
 from types import SimpleNamespace

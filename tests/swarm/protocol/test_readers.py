@@ -3,8 +3,6 @@
 A chunk's *reader* is the member that trains on it.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

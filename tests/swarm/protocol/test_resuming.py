@@ -4,8 +4,6 @@ The node dials its seeds, which reply with a status. It then compares their *pro
 samples and elapsed time, with the estimate in its checkpoint.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the run's elapsed time, which follows the members' median."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.swarm.protocol.interface.messages import Phase, State, Status

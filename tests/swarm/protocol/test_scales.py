@@ -1,7 +1,5 @@
 """Tests the comparison of members' *scales*: their learning rates, and the size of their inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

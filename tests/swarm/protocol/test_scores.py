@@ -4,8 +4,6 @@ A *score* is a tuple (class, correct predictions, samples), and is gossiped in a
 each member evaluates its local model. The *final evaluation* (`is_last`) uses the average of all models.
 """
 
-from __future__ import annotations
-
 import json
 import random
 

@@ -1,7 +1,5 @@
 """Tests of how parcels (serialised sets of shared samples) spread to all members."""
 
-from __future__ import annotations
-
 from gossip.swarm.protocol.chunks.shared_samples import (
     REQUEST_TIMEOUT_S,
     TOTAL_PARCEL_BYTES_MAX,

@@ -1,7 +1,5 @@
 """Tests of serving audits: a node sends evidence of its training to one auditor at a time, at a limited rate."""
 
-from __future__ import annotations
-
 from gossip.swarm.protocol.interface.events import AuditEvidenceReady, Effect, PrepareAuditEvidence, Send, SendPayload
 from gossip.swarm.protocol.interface.messages import PIECE_BYTES, PayloadKind, Refusal, WorkRequest
 from gossip.swarm.protocol.run_state.shown_work import (

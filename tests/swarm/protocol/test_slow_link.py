@@ -1,7 +1,5 @@
 """Tests when a member is told that its link is too slow for the run."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

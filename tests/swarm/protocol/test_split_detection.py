@@ -1,7 +1,5 @@
 """Tests of detecting a split swarm, in which a connected peer counts a different number of members than we do."""
 
-from __future__ import annotations
-
 import random
 
 from gossip.swarm.protocol.connections.split_detection import MISMATCH_TIMEOUT_S, REQUEST_INTERVAL_S, SplitDetection

@@ -1,7 +1,5 @@
 """Tests that a streamed model's messages leave at an even rate over a long step."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

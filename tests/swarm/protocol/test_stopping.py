@@ -3,8 +3,6 @@
 A member in the phase SETTLING has finished training, and takes part in the *final averaging* of all models.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 

@@ -1,7 +1,5 @@
 """Tests of which peers receive the swarm's new secret key after a ban."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

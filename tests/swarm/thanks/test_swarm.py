@@ -3,8 +3,6 @@
 `gossip thanks` lists the contributors to a run, from the reports that nodes write about each other's work.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator

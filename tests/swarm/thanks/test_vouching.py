@@ -4,8 +4,6 @@ A contribution report (`Thanks`) lists peers in its field `helpers`, each as (ke
 `Vouch` is the instruction to send such a report.
 """
 
-from __future__ import annotations
-
 from gossip.swarm.net import wire
 from gossip.swarm.protocol.interface.events import Effect, Send, Vouch
 from gossip.swarm.protocol.interface.messages import (

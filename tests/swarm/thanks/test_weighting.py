@@ -5,8 +5,6 @@ with its author. The credit is the weighted median of the reports. A report's `h
 samples, seconds), and a record's `words` are (author, report) pairs.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 If a fragment is *audited*, the newcomer keeps every donor's copy, to compare them.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -4,8 +4,6 @@ If a fragment is *audited*, the newcomer keeps every donor's copy. It compares t
 parameter stores are `ArrayStore` and, for large models, `DeviceStore`. A model in a `DeviceStore` is called *streamed*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any

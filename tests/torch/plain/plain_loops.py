@@ -3,8 +3,6 @@
 Each fixes its seed, saves inside its loop to last.pt, and tells `observe` of each step's rows and learning rate.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import os

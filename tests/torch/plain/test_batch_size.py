@@ -1,7 +1,5 @@
 """Tests that a loop's batch size is inferred from the model's inputs, and only where they show it."""
 
-from __future__ import annotations
-
 import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")

@@ -1,7 +1,5 @@
 """Tests which member's score counts as the best."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor

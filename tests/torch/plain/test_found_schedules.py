@@ -1,7 +1,5 @@
 """Tests the schedulers that a loop does not pass, for a member that makes every third step of a run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

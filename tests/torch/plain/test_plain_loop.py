@@ -1,7 +1,5 @@
 """Tests `swarm.range` and `swarm.batches` with the programs of plain_loops.py, alone and as two live members."""
 
-from __future__ import annotations
-
 import inspect
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Members that train with Opacus send only noised updates, keep to their planned steps, and get the final model."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

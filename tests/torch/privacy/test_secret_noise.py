@@ -1,7 +1,5 @@
 """Opacus's noise and samples do not follow the script's seed, whenever Opacus is imported or added."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
 

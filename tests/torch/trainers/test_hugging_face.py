@@ -1,7 +1,5 @@
 """Tests what Hugging Face's Trainer saves in a swarm, and its search for a batch size. Members are threads."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 The members share the run's steps, so the callback advances each trainer's epochs and schedules with the run.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

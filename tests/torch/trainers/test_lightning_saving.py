@@ -1,7 +1,5 @@
 """Tests what two members save with `pytorch_lightning`, in one folder. The members are threads."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

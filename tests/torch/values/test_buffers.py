@@ -1,7 +1,5 @@
 """Tests that members get each other's buffers exactly, and that ordinary tables cost nothing."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 from typing import Any

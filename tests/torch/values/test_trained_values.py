@@ -3,8 +3,6 @@
 Some optimizers keep a copy of the weights, such as master weights, and write it back to the model in each step.
 """
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

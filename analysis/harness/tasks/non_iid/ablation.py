@@ -4,8 +4,6 @@ The update rule (`gossip.rule.Rule`) decides which blocks of 256 parameters a no
 how far the models move. Its documentation explains each field that is changed here.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.rule import Rule, State

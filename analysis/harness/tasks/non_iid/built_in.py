@@ -1,7 +1,5 @@
 """Runs the non-IID task with gossip's built-in trainer: SGD with momentum, on a simulated LAN with steps of 20 ms."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest import mock
 

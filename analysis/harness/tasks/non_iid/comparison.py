@@ -1,7 +1,5 @@
 """Compares gossip with pooled data, FedAvg and SCAFFOLD when members hold different classes: `run.py non-iid`."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

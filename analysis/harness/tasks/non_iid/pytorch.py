@@ -1,7 +1,5 @@
 """Runs the non-IID task with PyTorch: AdamW at a constant learning rate, in live processes or in the simulator."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

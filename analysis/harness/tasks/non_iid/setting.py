@@ -1,7 +1,5 @@
 """Defines the settings of the non-IID benchmark: how samples are split among members, and the convnet's size."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Defines the models and data of the recipes: a character GPT and its fine-tuning, LoRA, and a convnet."""
 
-from __future__ import annotations
-
 import copy
 import math
 import os

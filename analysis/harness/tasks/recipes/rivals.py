@@ -3,8 +3,6 @@
 All rivals have the recipe's batch on each member, its optimizer, and its number of warm-up steps, as they count steps.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Nothing is tuned: each method gets the recipe's learning rate, and changes it on
 the recipe's steps, and gossip counts what each step is worth.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

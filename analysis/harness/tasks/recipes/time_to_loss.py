@@ -4,8 +4,6 @@ A schedule needs the run's length in advance. So whole runs are made longer or s
 another does not, and the figures are interpolated between these two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Activation functions and exp2 on SIMD vectors, as Numba intrinsics."""
 
-from __future__ import annotations
-
 import math
 
 from llvmlite import ir

@@ -1,7 +1,5 @@
 """Arrays as the kernels need them: aligned to cache lines, with padded channels."""
 
-from __future__ import annotations
-
 import math
 import threading
 

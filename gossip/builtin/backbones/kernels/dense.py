@@ -4,8 +4,6 @@ The product is blocked for the CPU's caches. A panel holds the weights of PANEL 
 by PANEL columns of the result, and is computed in SIMD registers. A band is a group of BAND input rows.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossip.builtin.backbones.kernels.activations import LINEAR, activate

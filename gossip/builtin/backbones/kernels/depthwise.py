@@ -1,7 +1,5 @@
 """Kernels for depthwise convolutions, and for the pooling and scaling of squeeze-and-excitation."""
 
-from __future__ import annotations
-
 from llvmlite import ir
 from numba import types
 from numba.core import cgutils

@@ -1,7 +1,5 @@
 """Layer weights and input normalisation, shared by the backbones' forward passes and their ONNX export."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

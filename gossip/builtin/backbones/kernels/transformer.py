@@ -3,8 +3,6 @@
 A vector is a SIMD vector of LANES floats, and a lane is one of its elements. A panel is a matrix with PANEL columns.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

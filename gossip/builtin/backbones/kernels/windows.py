@@ -1,7 +1,5 @@
 """A network's first convolution as a dense layer: cuts a picture into normalised windows (im2col)."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

@@ -71,7 +71,7 @@ def adapt(module: ModuleType) -> None:
         adapters = importlib.import_module("gossip.commands.programs.adapters")
         importlib.import_module("gossip.commands.programs.not_joining")  # an older gossip would fail the join check
         importlib.import_module("msgspec")  # gossip may be on the path without its dependencies
-    except (ImportError, SyntaxError) as error:
+    except (ImportError, SyntaxError, NameError) as error:  # before 3.14, Python evaluates annotations at once
         if module.__name__ in TRACKERS:
             return
         ADAPTERS.clear()

@@ -5,8 +5,6 @@ On this machine its parts are ordinary modules. A host receives them concatenate
 not be installed there yet. It must run on Python 3.11, which is `python3` on Debian 12 and so on rented machines.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 from pathlib import Path

@@ -5,8 +5,6 @@ Relay connections use the same port, and are recognised by their first byte (ope
 hold only public keys, addresses and one-time tokens. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 from collections.abc import Iterator

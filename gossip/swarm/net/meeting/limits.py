@@ -4,8 +4,6 @@ Nodes behind NAT register at a meeting point. A call is one node's request to co
 answers with an introduction, which gives each side the other's address and a one-time token for the relay.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 DAY_S = 86_400.0

@@ -9,8 +9,6 @@ libzmq's SOCKS5 client could send the token instead, but is not safe with an unt
 fragmented reply overruns its buffer. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from gossip.errors import PeerError
 from gossip.swarm.net.meeting.frames import TOKEN_BYTES
 

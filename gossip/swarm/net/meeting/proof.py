@@ -8,8 +8,6 @@ A dishonest server could send another member's public key as the challenge. It w
 neither the two members' shared secret nor their CURVE key (HSalsa20 of that secret).
 """
 
-from __future__ import annotations
-
 import hmac
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey

@@ -4,8 +4,6 @@ Buffers are small. When the receiver is slow, the relay stops reading from the s
 sees the delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -3,8 +3,6 @@
 The server has one listening socket, and never opens outgoing connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -7,8 +7,6 @@ Everything runs on one event loop. A client that breaks the protocol is counted 
 learns the address from which the other end of a call has connected, so a caller cannot direct it at a third party.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import secrets

@@ -1,7 +1,5 @@
 """Sends a UDP request to the router, and repeats it until it is answered. Used by PCP and NAT-PMP."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Finds the router: the next hop of this machine's default IPv4 route. Sends nothing."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 

@@ -1,7 +1,5 @@
 """Types and errors that the PCP, NAT-PMP and UPnP clients share."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from ipaddress import IPv4Address

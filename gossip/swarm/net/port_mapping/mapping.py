@@ -4,8 +4,6 @@ One thread makes all requests, so that a router that stalls cannot hold up `open
 A renewal repeats the original request, so it also recreates a mapping that the router lost in a restart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import threading

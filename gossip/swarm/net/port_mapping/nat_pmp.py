@@ -3,8 +3,6 @@
 The protocol has no nonce. A reply is accepted if it comes from the gateway to the request's random source port.
 """
 
-from __future__ import annotations
-
 import struct
 from ipaddress import IPv4Address
 

@@ -1,7 +1,5 @@
 """A client of the Port Control Protocol (RFC 6887): the MAP opcode for one TCP port, over IPv4."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ among several services only after running its own discovery, which fetches any U
 announces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import html
 import http.client

@@ -1,7 +1,5 @@
 """Finds the router's UPnP description, by an SSDP search (UPnP Device Architecture 1.1, section 1.3)."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

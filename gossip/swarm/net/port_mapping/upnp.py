@@ -1,7 +1,5 @@
 """A client of UPnP's Internet Gateway Device, for one TCP port."""
 
-from __future__ import annotations
-
 import random
 import socket
 from ipaddress import IPv4Address

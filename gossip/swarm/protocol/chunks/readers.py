@@ -8,8 +8,6 @@ Each member thus gets chunks in proportion to its weight, and nodes with the sam
 assignment. When a member joins or dies, only the chunks that it gains or loses are reassigned.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Iterator, Mapping

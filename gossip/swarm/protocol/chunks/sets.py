@@ -1,7 +1,5 @@
 """Sets of chunk indices, stored as the bits of an integer. 100,000 chunks take 12.5 kB, and set operations are fast."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator
 

@@ -9,8 +9,6 @@ This module treats parcels as opaque bytes. They are few and small, so they stay
 return *effects*, such as messages to send, which the caller executes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable, Sequence

@@ -13,8 +13,6 @@ integers with one bit per chunk (sets.py). Methods do no I/O. They return *effec
 caller executes.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Collection, Iterable

@@ -5,8 +5,6 @@ this happens once. If two processes share a key, it happens every time either pr
 cannot detect this themselves, but their peers can.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from gossip.swarm.protocol.interface.events import Effect, Emit

@@ -12,8 +12,6 @@ An introduction makes its receiver connect to an address chosen by another membe
 per introducer and in total, and addresses are filtered as in reachability.py. links.py decides which links are wanted.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

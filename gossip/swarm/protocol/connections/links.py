@@ -13,8 +13,6 @@ A member behind NAT is reached by an *introduction*: a common neighbour helps bo
 of the link.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

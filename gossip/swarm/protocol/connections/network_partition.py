@@ -6,8 +6,6 @@ lost members are dialed as rarely as any other dead member. A single crash, or a
 count as a partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -11,8 +11,6 @@ machine. Loopback and link-local addresses are therefore tried only if this node
 answer says only whether the member was reached, and reveals nothing about other services at the address.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

@@ -5,8 +5,6 @@ ports, so it can connect only to the few publicly reachable members. Links to de
 LINKS_MAX, only towards LINKS_HARD_MAX.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from gossip.swarm.protocol.members.member import LINKS_FEW, Member, is_alive_with_model

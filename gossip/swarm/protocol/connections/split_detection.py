@@ -5,8 +5,6 @@ members that the peer considers alive and we do not. Brief differences are norma
 to spread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gossip.swarm.protocol.interface.events import Effect, Emit, Send

@@ -1,7 +1,5 @@
 """Classifies addresses (local, private or public), and decides which ones a peer may ask us to connect to."""
 
-from __future__ import annotations
-
 import ipaddress
 from functools import lru_cache
 

@@ -3,8 +3,6 @@
 It is the final mean with a single owner: the neighbours are its children, and nobody fetches the result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

@@ -15,8 +15,6 @@ than two thirds of the members on a plateau therefore only *proposes* the cooldo
 cooldown starts when most members propose it. Once one member has counted such a majority, all others will.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence

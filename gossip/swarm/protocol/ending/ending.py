@@ -3,8 +3,6 @@
 It also serves the means that peers compute during the run, since those use the same requests.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Before it leaves, each member waits for the per-class results of the other membe
 same accuracy.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossip.swarm.protocol.interface.messages import Phase

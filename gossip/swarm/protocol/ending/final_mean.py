@@ -14,8 +14,6 @@ still newer one that names its digest, as in Paxos (Lamport 1998). No plan compl
 the first complete mean prevails.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace

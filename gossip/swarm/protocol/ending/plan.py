@@ -3,8 +3,6 @@
 Any member may propose a plan, and all adopt the one with the highest rank. Fully connected members propose the same.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from dataclasses import dataclass, replace

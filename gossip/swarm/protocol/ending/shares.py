@@ -5,8 +5,6 @@ that *contribution*. The owner's average is the *result*, which each node fetche
 members every tree is a star, so this is a reduce-scatter followed by an all-gather (Patarasuk & Yuan 2009).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ The system closes the connections of a process that crashes. A member that inste
 and so may all those that disappear while this process is suspended.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossip.swarm.protocol.connections.network_partition import DEATH_WINDOW_S

@@ -5,8 +5,6 @@ peer that has already answered says so. Links keep the order of messages, so if 
 the answer was lost. No timeout has to guess how slow a link is, and no slice is sent twice without need.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

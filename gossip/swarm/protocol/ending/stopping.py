@@ -13,8 +13,6 @@ covers only our directly connected peers. It reaches a majority a little later, 
 to peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ then drifts less before it is next averaged with a peer's model. Each of its sam
 sample on any other node, because the trainer scales the learning rate with the batch size.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 

@@ -3,8 +3,6 @@
 The settings are local to each node, and are not part of the wire format. `analysis/bench/ablation.py` varies them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

@@ -13,8 +13,6 @@ before we reduce our offers to it.
 The windows only set limits; pacing.py decides what to send.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

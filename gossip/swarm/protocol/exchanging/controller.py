@@ -9,8 +9,6 @@ therefore made rarer and larger only if CPU time or network delay require it.
 A streamed model needs many messages in each step. They are planned as one exchange, which is divided at the end.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

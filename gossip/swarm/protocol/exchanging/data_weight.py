@@ -10,8 +10,6 @@ set count as a single member, so a fast one among them is not held back. A membe
 and is left out of the shares.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import median_low

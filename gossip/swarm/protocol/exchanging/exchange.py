@@ -12,8 +12,6 @@ remembered. An id is forgotten, with a log entry, only when more than LATE_MAX a
 arrives, only the peer's model has changed, and later exchanges remove the remaining difference.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Mapping

@@ -12,8 +12,6 @@ models and its updates are accepted again. A member whose loop has replaced its 
 model at once, without waiting to be ignored.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 

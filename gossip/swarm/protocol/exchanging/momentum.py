@@ -5,8 +5,6 @@ it is enough to average low-rank projections of the momentum (rule/low_rank.py).
 1 / (1 - coefficient) steps, so averaging it helps only if exchanges are frequent.
 """
 
-from __future__ import annotations
-
 import sys
 
 from gossip.swarm.protocol.exchanging.config import DEFAULTS, PaceConfig

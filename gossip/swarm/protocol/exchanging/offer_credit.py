@@ -12,8 +12,6 @@ would be a poor measure: an offer with coarse quantisation and no momentum chang
 the bytes.
 """
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ differs markedly from the current decision, and the reason is logged. Values tha
 changed. The first offers form a *packet train*: they are sent back to back, to measure the bandwidth.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Protocol

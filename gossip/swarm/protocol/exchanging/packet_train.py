@@ -8,8 +8,6 @@ The first offers are therefore small, and all go to the same peer. The gap betwe
 connection takes to transmit one offer.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ fully connected members, each position in the cycle pairs up all members (a perf
 them differently. In other swarms this holds approximately.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Estimates what the exchanges of a streamed model cost, for each share of the model that they average."""
 
-from __future__ import annotations
-
 from gossip.swarm.protocol.interface.events import StepsDone
 
 # The estimates begin as if this share of the model had cost nothing. The first exchanges are tiny, and their overhead

@@ -14,8 +14,6 @@ The delay in our connection is the median over all peers, and no peer can claim 
 we measured ourselves.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

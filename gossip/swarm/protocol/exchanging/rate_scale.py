@@ -3,8 +3,6 @@
 mixing/learning_rate.py turns that into a factor on the rate.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

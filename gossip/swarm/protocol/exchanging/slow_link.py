@@ -4,8 +4,6 @@ The criterion is how many times the bandwidth allows the whole model to be avera
 fewer than three averagings, members with IID data gain nothing over a single machine.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossip.swarm.protocol.interface.events import Effect, Emit

@@ -4,8 +4,6 @@ They all become ready just after a step. Sent at once, they would either leave a
 next step, or keep probes and other programs waiting in its queue for that long.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import replace

@@ -4,8 +4,6 @@ The bucket only reports how much may be sent, and pacing.py decides what to send
 are slow but have no configured cap. A negative balance is called a *debt*.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossip.swarm.protocol.exchanging.config import DEFAULTS, CongestionConfig

@@ -1,7 +1,5 @@
 """Helpers for per-peer state: exponential back-off, smoothed response times and size-limited tables."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ An *input* is an event that the node receives, and an *effect* is I/O that the n
 contents of chunks as opaque bytes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Detects class imbalance, and computes the balanced accuracy."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 # Classes count as skewed if the largest class has this many times as many samples as the smallest class. At a ratio of

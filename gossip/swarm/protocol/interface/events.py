@@ -6,8 +6,6 @@ its docstring names the input that delivers the result. The protocol treats payl
 The *common model* is the average of the members' models.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A *slice* is a run of the model's blocks. A *job* is one attempt at a mean, whos
 dropped. The workers carry out these effects in order.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossip.swarm.protocol.interface.messages import SliceRequest

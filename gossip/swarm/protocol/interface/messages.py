@@ -10,8 +10,6 @@ Terms used here:
 - An *incarnation* is a version number that a member raises when it restarts or refutes a report of its failure.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import string

@@ -6,8 +6,6 @@ like any other address. No name server resolves a host that ends in ".invalid" (
 mistaken for a real one.
 """
 
-from __future__ import annotations
-
 import enum
 
 MEETING_POINT_SUFFIX = ".meet.invalid"

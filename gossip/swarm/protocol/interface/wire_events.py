@@ -3,8 +3,6 @@
 Both the ZeroMQ transport and the simulated transport use these classes. A peer is identified by its 32-byte public key.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gossip.swarm.protocol.interface.messages import Greeting

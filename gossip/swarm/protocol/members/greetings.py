@@ -6,8 +6,6 @@ several members. Each member replies with the greetings that it has received dir
 A live member also asks its neighbours in turn for the names that it lacks. Names cost no traffic once they are known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from gossip.swarm.protocol.interface.bookkeeping import Backoff, put_newest

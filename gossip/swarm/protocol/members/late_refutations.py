@@ -8,8 +8,6 @@ In both cases, a node sends its list of suspects to a few connected peers, which
 have received. A leaf also gets time to reconnect after its link breaks.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Sequence
 from itertools import islice

@@ -4,8 +4,6 @@ A status is *first-hand* if the member sent it to us directly. An *incarnation* 
 when it restarts or refutes a report of its failure.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -7,8 +7,6 @@ node's time in a swarm of a thousand members.
 A member is *gone* if it is dead or has left.
 """
 
-from __future__ import annotations
-
 import random
 from collections import OrderedDict
 from collections.abc import Iterable

@@ -10,8 +10,6 @@ member that is reported dead merely becomes a *suspect*. Either our own probe co
 Methods do no I/O. They return *effects*, such as messages to send, which the caller executes.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -3,8 +3,6 @@
 Each peer's timeout adapts to its measured round-trip time.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from statistics import median_low

@@ -8,8 +8,6 @@ Scales also stand in for a majority while a swarm has only one or two members. A
 its weights diverge within a few steps. A newcomer does not adopt such weights, and a peer does not average with them.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import zlib

@@ -7,8 +7,6 @@ finished its own download has never been suggested, so it comes first. When many
 thus serves the next newcomers, and the model spreads along a tree.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

@@ -4,8 +4,6 @@ A joining node assembles its model from the parts that several donors send. It t
 without each donor's part.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

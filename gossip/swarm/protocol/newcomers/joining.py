@@ -17,8 +17,6 @@ In order, a joining node reads its ticket, connects to a member, requests the me
 the donors, and starts training.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter, deque

@@ -16,8 +16,6 @@ Nodes that restart together cannot all end up waiting to download from each othe
 estimate is ahead of its own estimate from before their message, so the node with the newest checkpoint always trains.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Iterable, Mapping

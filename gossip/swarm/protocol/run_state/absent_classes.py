@@ -7,8 +7,6 @@ The next snapshot is taken only when the previous snapshot is known to predate a
 class has a member that has sent a status report since that snapshot. A *suspect* is a member that may have crashed.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossip.swarm.protocol.interface.events import Effect, Emit, RetainClasses, TakeSnapshot

@@ -8,8 +8,6 @@ A failed save does not stop training, and the last good checkpoint stays. Each k
 save succeeds again. The last save, when a node leaves, is not decided here.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -9,8 +9,6 @@ connects, and again if the peer's gossiped status shows that the peer has missed
 signatures when it parses messages, so every command that reaches this module is authentic.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence

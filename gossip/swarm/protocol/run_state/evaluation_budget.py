@@ -5,8 +5,6 @@ them would leave little time for training. The first evaluation is never postpon
 long an evaluation takes. Simulated evaluations report a duration of 0, so they are never postponed either.
 """
 
-from __future__ import annotations
-
 EVALUATION_TIME_SHARE_MAX = 0.1  # the limit, as a fraction of the time since this node's first steps
 
 

@@ -5,8 +5,6 @@ its other claims (exchanging/data_weight.py). The room that these figures leave 
 evaluation, for the others' records.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple

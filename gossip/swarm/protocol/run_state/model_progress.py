@@ -10,8 +10,6 @@ times: a claim far from ours and from the statuses' median is ignored, `confirme
 it grows by at most twice the work that the peers claim to do.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable

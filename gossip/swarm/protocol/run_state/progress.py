@@ -7,8 +7,6 @@ whole cosine learning rate schedule, and has forty evaluations if time allows.
 If the run stops early, progress speeds up during a final *cooldown* of the learning rate (ending/early_stopping.py).
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ So it never falls, and one false report does not move it. It stands still while 
 peers, and afterwards catches up only if the peers report that they kept training.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

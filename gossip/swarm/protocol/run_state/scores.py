@@ -9,8 +9,6 @@ During training, each member evaluates its local model, which is biased towards 
 counts for local models with counts for the common model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from gossip.swarm.protocol.interface.events import Effect

@@ -5,8 +5,6 @@ trainer the time of one step, and its size is three bytes per parameter. To keep
 one audit is served at a time, with a pause between audits.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

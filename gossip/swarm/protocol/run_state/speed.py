@@ -3,8 +3,6 @@
 A member's *work* is its samples, each weighted by what it is worth to the run.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

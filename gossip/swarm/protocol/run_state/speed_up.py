@@ -1,7 +1,5 @@
 """How much sooner the swarm gets through the run than its fastest member would alone, and when more cannot help."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 The figures follow from the held-out counts that members report anyway (scores.py).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

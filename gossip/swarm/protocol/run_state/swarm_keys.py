@@ -8,8 +8,6 @@ A member that was offline during the ban knows only an old key. Any node that ha
 the old key, and sends the member the new key. The handshake that uses these keys is in net/security.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ consists of exchanges, samples and time. Three rules limit cheating:
   long-standing contributors.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 To train a detector, ultralytics needs only its non-maximum suppression, and has one of its own.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 
