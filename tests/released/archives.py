@@ -19,7 +19,7 @@ from typing import Any
 from unittest.mock import patch
 
 # The git commit of each release, oldest first.
-RELEASES = ("57cecc6", "8b88276", "b820ec1", "b17fee4", "a4f7bdc", "6f590ca9", "dfcc36a8", "6c86a28d", "95fbc62b")
+RELEASES = ("57cecc6", "8b88276", "b820ec1", "b17fee4", "a4f7bdc", "6f590ca9", "dfcc36a8", "6c86a28d", "f66b3e0c")
 CHECKOUT = Path(__file__).resolve().parents[2]
 STORED = Path(__file__).parent / "stored"
 ANY_PORT = "tcp://127.0.0.1:0"

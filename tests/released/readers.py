@@ -8,7 +8,9 @@ current version's answers. When the code moves, a reader follows it. Its answers
 import contextlib
 import hashlib
 import json
+import re
 import shlex
+import shutil
 import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
@@ -396,3 +398,39 @@ def program_deployment(name: str) -> Any:
     assert state.program is not None
     repeated = folder.build_plan(state.program, state.options, read_hostfile(Path(f"{name}.hosts")))
     return {"state": state, "label": Fleet(folder, state).resource_label, "repeated": repeated}
+
+
+# -- Since f66b3e0c ---------------------------------------------------------------------------------
+
+
+def record(path: str) -> Any:
+    """Like `curves`, for a program's run. Of its many points, only the held-out losses and the last moment count."""
+    found = curves(path)
+    found["last_moment"] = found.pop("moments")[-1]
+    found["curves"] = [point for point in found["curves"] if point["loss"] is not None]
+    return found
+
+
+def first_members_record(path: str) -> Any:
+    """Like `record`, without the other members' folders, as if they had been on other machines."""
+    with tempfile.TemporaryDirectory() as temporary:
+        return record(shutil.copytree(path, f"{temporary}/run", ignore=shutil.ignore_patterns("nodes")))
+
+
+def drawn(run: str) -> Any:
+    """Return the numbers in the line that `gossip log` prints of a run, and whether its picture has curves."""
+    with tempfile.TemporaryDirectory() as temporary:
+        picture = Path(temporary, "loss.svg")
+        summary = output("log", run, "--place", str(picture)).splitlines()[0]
+        has_curves = re.search("<(path|polyline) ", picture.read_text(encoding="utf-8")) is not None
+    return {"numbers": re.findall(r"\d[\d.e+-]*", summary), "has_curves": has_curves}
+
+
+def board_page(run: str) -> Any:
+    """Return what the dashboard shows of a program's run: its facts, members, losses and output."""
+    client = board_client()
+    page, printed = (client.get(route, params={"id": run}).json() for route in ("/api/run", "/api/log"))
+    losses = {f"{curve['node']} {curve['figure']}": curve["y"] for curve in page["curves"] if "loss" in curve["figure"]}
+    facts = {key: page[key] for key in ("state", "command", "is_program", "unit", "nodes")}
+    figures = {key: page["figures"][key] for key in ("loss", "accuracy", "bytes_sent", "speed_up")}
+    return facts | {"figures": figures, "losses": losses, "output": printed}

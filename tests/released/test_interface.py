@@ -17,8 +17,12 @@ from gossip.builtin.spec.experiment import SECTIONS, TOP_LEVEL
 from gossip.commands.cli import cli
 from gossip.data.recipes import Recipe, RecipeFile
 from gossip.data.sources.schema import Dialect, Field, PhotoLayout, Schema
+from gossip.deploy.planning.program_report import TYPICAL_LINKS, plan_program
 from gossip.loop.launch.environment import Launch
+from gossip.loop.look import Look, Point
 from tests.released.archives import CHECKOUT
+from tests.released.comparing import assert_keys
+from tests.released.readers import plain
 from tests.released.settings import Setting, breaking_changes, click_settings, released, schema_setting
 from tests.released.signatures import module_changes
 
@@ -80,10 +84,26 @@ def test_programs_keep_their_environment_variables() -> None:
     assert Launch.read(variables).variables() == variables
 
 
-def test_events_keep_their_names() -> None:
-    """Many events are too rare for any test here to see them, so look for their names in the sources."""
+@pytest.fixture(scope="module")
+def literals() -> set[str]:
+    """The words that the package's sources have as strings."""
     sources = "".join(path.read_text(encoding="utf-8") for path in (CHECKOUT / "gossip").rglob("*.py"))
-    literals = set(re.findall(r'"(\w+)"', sources))
+    return set(re.findall(r'"(\w+)"', sources))
+
+
+def test_other_environment_variables_keep_their_names(literals: set[str]) -> None:
+    assert [name for name in released("package")["variables"] if name not in literals] == []
+
+
+def test_a_programs_plan_keeps_its_json_keys() -> None:
+    """The measurement is given, because `gossip plan -- COMMAND` takes seconds to make one."""
+    points = [Point(step, (step - 1) * 0.5, 1e-3, 0.01) for step in range(1, 21)]
+    look = Look(points=points, cosines=[(3, 0.3), (11, 0.3)], total_steps=5000, values=10**6, is_adam=True)
+    assert_keys("program-plan", plain(plan_program(look, TYPICAL_LINKS[:1])))
+
+
+def test_events_keep_their_names(literals: set[str]) -> None:
+    """Many events are too rare for any test here to see them, so look for their names in the sources."""
     # The names of a member's states, such as "member_alive", are composed.
     assert [name for name in released("events") if name not in literals and not name.startswith("member_")] == []
 

@@ -19,7 +19,7 @@ from tests.released.waiting import TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released"), pytest.mark.usefixtures("files")]
 FIRST_RELEASE = pytest.mark.parametrize("release", ["6c86a28d"])
-ALL_RELEASES = pytest.mark.parametrize("release", ["6c86a28d", "95fbc62b"])
+ALL_RELEASES = pytest.mark.parametrize("release", ["6c86a28d", "f66b3e0c"])
 
 
 @pytest.mark.linux("a host for gossip deploy")

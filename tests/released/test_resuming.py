@@ -33,7 +33,7 @@ TWO_MEMBER_RUNS = [
     ("a4f7bdc", "own"),
     ("6f590ca9", "own"),
     ("dfcc36a8", "stopped"),
-    ("95fbc62b", "stopped"),
+    ("f66b3e0c", "stopped"),
 ]
 # These fields may differ after restoring. `seen_at` is deliberately reset (mixing/trust.py). The other two fields
 # belong to heuristics that no longer exist.

@@ -17,7 +17,7 @@ from tests.released import readers
 from tests.released.archives import LOCAL_ADDRESS, RELEASES, contents, recorded_answers, unpacked, working_in
 from tests.released.comparing import changed_values
 
-BYTES_MAX = 3_500_000
+BYTES_MAX = 3_650_000
 PACKAGE_BY_READER = {
     "saved_loop": "torch",
     "weighted_loop": "torch",
@@ -26,6 +26,7 @@ PACKAGE_BY_READER = {
     "jax_loop": "jax",
     "exported": "onnx",
     "board_notes": "starlette",
+    "board_page": "starlette",
 }
 # The answers to these questions depend on the processor's rounding. All other answers must be exactly equal.
 INEXACT_QUESTIONS = ("gossip eval", "gossip predict", "exported", "cached_photo", "prepared_anew")

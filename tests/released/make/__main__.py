@@ -9,16 +9,20 @@ Stored files are never made again. The code that made one is in the git history 
 """
 
 import json
+import os
 import shutil
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from unittest.mock import patch
 
 from tests.released import archives, readers
 from tests.released.make import files
 
 NOT_STORED = ("*.svg", "*.log", "*lock", "*.pid", "process.json", "nodes", "kernels", "systemd", "backbones")
+# A deployment's members, and those of the finished program with their output, which the board shows.
+STORED_ANYWAY = ("/**/.gossip/**/nodes", "/**/runs/program/nodes", "/**/runs/program/**/output.log")
 # Every file that matches one of these patterns is read. The folder of the match is {0.parent}.
 QUESTIONS_BY_PATTERN = {
     "*.toml": "experiment {0}",
@@ -35,19 +39,21 @@ QUESTIONS_BY_PATTERN = {
 
 
 def write_files(release: str, folder: Path) -> None:
-    with archives.working_in(folder):
+    # Members would otherwise be called by this machine's name.
+    with archives.working_in(folder), patch.dict(os.environ, GOSSIP_MEMBER_NAME="lab"):
         readers.output("warmup")
         files.make_all()
     for pattern in NOT_STORED:
         for path in list(folder.rglob(pattern)):
-            if path.name == "nodes" and ".gossip" in path.parts:  # a deployment's members
+            if any(map(path.full_match, STORED_ANYWAY)):
                 continue
             remove = shutil.rmtree if path.is_dir() and not path.is_symlink() else Path.unlink
             remove(path)
     for path in folder.rglob("run.json"):
         metadata = readers.read_json(path)
         metadata["machine"]["system"] = "Linux"  # drop the kernel version, which is specific to this machine
-        path.write_text(json.dumps(metadata, indent=1))
+        text = json.dumps(metadata, indent=1)
+        path.write_text(text.replace(sys.orig_argv[0], "python"))  # in the command of this process's loops
     archives.pack(folder, release)
 
 

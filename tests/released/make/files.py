@@ -8,12 +8,15 @@ import hashlib
 import json
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from tests.released.archives import CHECKOUT
 from tests.released.make import inputs
 from tests.released.make.processes import (
     finished_run,
@@ -30,6 +33,12 @@ QUESTIONS = [
     "final_model_layout final/final.pt",
     "numpy_loop final/final.npz",
     "program_deployment birds",
+    "gossip status runs/program",
+    "record runs/program",
+    "first_members_record runs/program",
+    "record runs/stopped-program",
+    "drawn runs/program",
+    "board_page program",
 ]
 
 
@@ -38,6 +47,7 @@ def make_all() -> None:
     saved_loop()
     final_models()
     stopped_program()
+    local_programs()
 
 
 def built_in_runs() -> None:
@@ -127,3 +137,17 @@ def stopped_program() -> None:
     with program.supervised(PAUSE_S="0.05"):
         wait_until(member.ticket)
     assert member.has_saved_model() and not member.is_run_over()
+
+
+def local_programs() -> None:
+    """Run a PyTorch program with two members twice: until both are interrupted, and to its end."""
+    from tests.released.run_program import AT_STOP, SCRIPT
+
+    Path("train.py").write_text(SCRIPT)
+    # The stored command says "python", since the interpreter's path belongs to this machine.
+    search_path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = os.environ | {"PATH": search_path, "PYTHONPATH": str(CHECKOUT)}
+    for name, mode in ("stopped-program", "stop"), ("program", "finish"):
+        command = f"-m gossip run --nodes 2 --name {name} -- python train.py {mode}"
+        subprocess.run([sys.executable, *command.split()], env=environment, check=mode == "finish")
+    assert Path("runs/stopped-program/member.optimizer").exists() and Path("runs/stopped-program", AT_STOP).exists()
