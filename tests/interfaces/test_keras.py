@@ -172,8 +172,10 @@ def test_a_latecomer_goes_on_behind_the_batches_that_are_used(tmp_path: Path, ki
             raise InterruptedError
 
     run(0, let_second_train)
-    # Keras keeps the batches that its workers have fetched before the callbacks begin.
-    assert len({*used[0], *used[1]}) >= (28 if kind == "workers" else 40)
+    # Keras keeps the batches that its workers have fetched before the callbacks begin: a full queue, and two more.
+    early_batches = 3 if kind == "workers" else 0
+    assert early_batches or used[0] == list(range(20))
+    assert len({*used[0], *used[1]}) >= 2 * 2 * (10 - early_batches)  # two members, and two samples in a batch
 
 
 @pytest.mark.soak

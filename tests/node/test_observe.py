@@ -113,7 +113,7 @@ def test_log_rotation_keeps_three_files(tmp_path: Path) -> None:
     file.close()
     sizes = [log_file.stat().st_size for log_file in (*older_files(path), path)]
     assert len(list(tmp_path.iterdir())) == 3
-    assert max(sizes[1:]) <= 2_000
+    assert max(sizes[1:]) <= 2_000  # the oldest file holds all earlier ones, thinned by count and not by size
     steps = [event["step"] for event in read_events(path) if event["event"] == "status"]
     assert steps == list(range(200))
     for log_file in (*older_files(path), path):

@@ -55,7 +55,7 @@ def test_the_kernels_are_matrix_products() -> None:
     x, q, p = (rng.standard_normal(shape, np.float32) for shape in ((5, 7), (3, 7), (3, 5)))
     for origin, a in (kernels.NO_ORIGIN, x), (np.ones(x.size, np.float32), x - 1):
         result = kernels.power_step(shapes, x.ravel(), q.ravel(), origin)
-        np.testing.assert_allclose(result, (q @ a.T @ a).ravel(), atol=1e-3)
+        np.testing.assert_allclose(result, (q @ a.T @ a).ravel(), atol=1e-4)  # float32 sums of up to 70
     q[2] = q[0] - q[1]
     kernels.orthonormalise(shapes, q.ravel())
     np.testing.assert_allclose(q @ q.T, np.diag([1, 1, 0]), atol=1e-5)

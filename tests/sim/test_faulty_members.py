@@ -124,7 +124,9 @@ def test_newcomers_do_not_adopt_the_diverged_model_of_the_first_member(tmp_path:
 @for_each_model_size
 def test_healthy_member_of_a_pair_keeps_its_model_if_the_rates_differ(tmp_path: Path, kind: Kind) -> None:
     run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0), members=2, rates=(10.0, 0.1))
-    assert {("n0", "members far apart"), ("n1", "diverged model"), ("n1", "members far apart")} <= set(run.findings())
+    # A step with the huge rate may also look as if the weights had been replaced.
+    findings = {finding for finding in run.findings() if finding[1] != "weights replaced"}
+    assert findings == {("n0", "members far apart"), ("n1", "diverged model"), ("n1", "members far apart")}
     assert run.loss(1) < ArrayLoop(kind, 1).loop.evaluate().loss
     # A final mean of the two models would have made them equal.
     assert not np.allclose(run.loops[0].x, run.loops[1].x, atol=0.01)

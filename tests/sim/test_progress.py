@@ -16,6 +16,7 @@ from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 from gossip.swarm.protocol.interface import events as ev
 from gossip.swarm.protocol.interface.messages import Phase, Status
+from gossip.swarm.protocol.run_state.model_progress import OFFER_SHARE
 from gossip.swarm.protocol.run_state.progress import EVALUATIONS
 
 STEP_S = 0.02
@@ -66,7 +67,8 @@ def test_progress_estimate_is_accurate_under_churn_and_unequal_speeds(count: int
     With 64 nodes it may be half as much again, since it takes longer until all know how many they are.
     """
     total = int(count * 200 * SAMPLES_PER_S * 0.4)  # about 200 s at the members' mean speed
-    bound = 0.01 if count < 64 else 0.015
+    # Work is passed on in shares. A slow member may lag by two of them, while a fast one leads by one.
+    bound = 2 * OFFER_SHARE * (1 if count < 64 else 1.5)
     swarm = start_swarm(count, seed, SwarmSettings(samples_total=total), spread=10)
     rng = random.Random(seed)
     swarm.run(60 if count < 64 else 100)  # until every node has heard of every other

@@ -11,6 +11,7 @@ import pytest
 from gossip.sim.machine import Timing
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 from gossip.swarm.protocol.interface.messages import Phase
+from gossip.swarm.protocol.run_state.model_progress import OFFER_EVERY_S
 
 SEED = 5
 
@@ -70,7 +71,8 @@ def test_short_absence_resumes_from_checkpoint_without_download() -> None:
     assert swarm.run(2.5, lambda: restarted_node.node.phase == Phase.TRAINING)
     assert not restarted_node.events_named("state_received")
     assert swarm.run(1, lambda: restarted_node.node.membership.status.step > steps > 0)
-    assert swarm.run(2, lambda: restarted_node.node.progress.samples >= before)
+    # It has its checkpoint's progress until it has averaged with a peer, which may take a second offer.
+    assert swarm.run(2 * OFFER_EVERY_S, lambda: restarted_node.node.progress.samples >= before)
     assert swarm.run(10, swarm.views_agree)
 
 

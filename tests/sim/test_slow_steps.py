@@ -81,7 +81,9 @@ class StepCountRun:
         assert self.swarm.run(
             30 + 2 * max(self.swarm.nodes[n].machine.timing.step_s for n in self.swarm.nodes), self.is_over
         )
-        missing_max = max(1, STALENESS_S * self.steps_per_s)  # progress is an average, which is rounded to a step
+        # A member's progress may lead the mean until it is averaged out, and half a step before the end counts as the
+        # end (`ROUNDING` in model_progress.py). So one step may lack, however long steps take.
+        missing_max = max(1, STALENESS_S * self.steps_per_s)
         assert -missing_max <= self.finished - self.steps <= self.tolerance, f"{self.finished} of {self.steps}"
 
     def is_over(self) -> bool:

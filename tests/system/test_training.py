@@ -13,6 +13,7 @@ import pytest
 from node_inputs import PACED_NODES, Start, WriteSpec, draw_digit
 
 from gossip.node.observe import read_events
+from harness.live.paced import STEP_S
 
 EXPERIMENTS = Path(__file__).parents[2] / "deploy" / "experiments"
 
@@ -91,9 +92,9 @@ def test_short_run_includes_all_nodes_and_ends_near_its_sample_budget(
     events = list(read_events(tmp_path / "runs/test/events.jsonl"))
     ready, training = ([event["t"] for event in events if event["event"] == name] for name in ("ready", "training"))
     assert len(ready) == 4 and max(ready) <= min(training)
-    # The total is approximate. Each node extrapolates its peers' sample counts from their last reports, so it
-    # overestimates the total, and ends the run early, if a peer slows down.
-    assert result["samples"] == pytest.approx(40_000, rel=0.2)
+    # Progress counts the work of one round trip ahead, which on a busy machine may take a quarter of a second.
+    missing_max = 0.25 * 4 * 32 / STEP_S
+    assert 40_000 - missing_max <= result["samples"] <= 1.2 * 40_000
     check_result(result)
 
     evaluation = start("eval", "test", "--json").result()

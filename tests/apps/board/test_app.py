@@ -163,7 +163,7 @@ def test_notes_and_tags_are_stored_verbatim(client: TestClient, tmp_path: Path) 
 
 
 def test_page_is_small_and_self_contained() -> None:
-    """The page's files total under 160 kB, and load nothing from other servers."""
+    """The page loads nothing from other servers. Its 160 kB leave room for our own code, but not for a framework."""
     files = [path for path in PAGE_FOLDER.iterdir() if path.is_file()]
     assert sum(path.stat().st_size for path in files) < 160_000
     for path in files:

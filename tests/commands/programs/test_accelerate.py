@@ -100,8 +100,10 @@ def test_two_members_divide_the_work_and_save_the_recipes_model(
     assert first.pop("rate", 0.0) == last_rate and second.pop("rate", 0.0) == last_rate
     assert first == second and members.swarms[0].digest
     assert distance(first.pop("weights"), expected.pop("weights")) < 0.02
-    if "average" in first:  # it still remembers the first weights a little, and must not do so more
-        assert distance(first.pop("average"), expected.pop("average")) < 0.08
+    if "average" in first:
+        # The weights' 0.02, plus the 0.01 that remain of the first weights (4 * 0.97**200). An average that forgot
+        # only with one member's steps would be about 0.1 away.
+        assert distance(first.pop("average"), expected.pop("average")) < 0.03
     assert first == expected  # the counts and the validations
     assert max(map(len, members.rows)) < 0.9 * len(batches)
     together = [{row for rows in own[-10:] for row in rows} for own in members.rows]
