@@ -19,12 +19,11 @@ ANALYSIS := .venv/installed-analysis
 TORCH := .venv/tried-torch
 DOCS := .venv/docs/installed
 SOURCES := requirements.txt pyproject.toml setup.py
-# --no-compile saves time: Python later compiles only the modules that are imported.
-# --prefer-binary takes an older wheel rather than a newer release that would need a compiler.
-INSTALL := -m pip --disable-pip-version-check install --quiet --no-compile --prefer-binary
-PIP = $(BIN)/python $(INSTALL)
-# pip uses one core. Meanwhile another core compiles kernels, which need only Numba; gossip demo compiles the rest.
-KERNELS = from gossip.builtin.kernels import step; from gossip.kernels import compiling; compiling.link()
+# pip installs uv, and uv everything else. Like pip, it then trusts the system's certificates.
+UV := $(BIN)/uv
+GET_UV := -m pip --disable-pip-version-check install --quiet --only-binary uv 'uv>=0.14'
+install_into = $(UV) pip install --quiet --system-certs --python $(1)/bin/python
+INSTALL = $(call install_into,.venv)
 PYTEST = $(BIN)/python -m pytest -p seconds_by_group
 CORES := $$(getconf _NPROCESSORS_ONLN)
 # One worker more than there are cores, since tests with real processes wait for half of their time.
@@ -37,7 +36,7 @@ CHECKED := "(slow or root) and not soak"
 
 NEEDED = this needs Python with venv, and git; on Debian or Ubuntu: sudo apt-get install git make python3 python3-venv
 FETCH_PYTHON = echo "looking for Python $(VERSION) with uv, which downloads it if need be ..."; \
-	tools=$$(mktemp -d) && trap 'rm -r "$$tools"' EXIT && $(PYTHON) -m venv "$$tools" && "$$tools/bin/python" $(INSTALL) uv && \
+	tools=$$(mktemp -d) && trap 'rm -r "$$tools"' EXIT && $(PYTHON) -m venv "$$tools" && "$$tools/bin/python" $(GET_UV) && \
 	"$$tools/bin/uv" run --quiet --no-project --python $(VERSION) python
 
 .PHONY: demo install install-tests test check docs reference soak swarm recording notebooks clean
@@ -54,18 +53,21 @@ install-tests: $(ANALYSIS) $(TORCH)
 test: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@$(BIN)/mypy >.venv/mypy.log 2>&1 & mypy=$$!; $(BIN)/gossip warmup >/dev/null; $(PYTEST) $(FAST); tests=$$?; \
+	@$(BIN)/mypy >.venv/mypy.log 2>&1 & mypy=$$!; $(BIN)/gossip warmup >/dev/null; \
+		$(PYTEST) $(FAST) --seconds .venv/seconds-test.txt; tests=$$?; \
 		wait $$mypy; types=$$?; sed 's/^/mypy: /' .venv/mypy.log; exit $$((tests | types))
 
 # Simulations run in virtual time, so they can take the CPU time that the other tests leave while they wait. They report
 # after those. Their time limit is long, since they may get next to no CPU time for minutes.
 check: install-tests docs
-	@nice -n 19 $(PYTEST) $(SLOW) -n $(CORES) -m $(CHECKED) --timeout 3600 tests/sim >.venv/sim.log 2>&1 & simulations=$$!; \
-		$(PYTEST) $(SLOW) -m $(CHECKED) --ignore tests/sim; tests=$$?; \
+	@nice -n 19 $(PYTEST) $(SLOW) -n $(CORES) -m $(CHECKED) --timeout 3600 --seconds .venv/seconds-sim.txt tests/sim \
+		>.venv/sim.log 2>&1 & simulations=$$!; \
+		$(PYTEST) $(SLOW) -m $(CHECKED) --seconds .venv/seconds-check.txt --ignore tests/sim; tests=$$?; \
 		wait $$simulations; simulated=$$?; cat .venv/sim.log; exit $$((tests | simulated))
 
+# All of it, or the part that a change needs: make soak TESTS=tests/torch
 soak: install-tests
-	$(PYTEST) $(SLOW) -m soak
+	$(PYTEST) $(SLOW) -m soak --seconds .venv/seconds-soak.txt $(TESTS)
 
 # Always a full build: Sphinx would neither notice changed code nor repeat the warnings of unchanged pages.
 docs: $(DOCS)
@@ -96,51 +98,51 @@ clean:
 	rm -rf .venv build dist *.egg-info gossip/_datasets gossip/_experiments .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(RUNTIME): $(SOURCES) | $(BIN)/pip
+$(RUNTIME): $(SOURCES) | $(UV)
 	@echo "installing into .venv (about 375 MB, once) ..."
-	@$(PIP) $$(grep -o -m 1 '^numba>=[0-9.]*' requirements.txt)
-	@$(BIN)/python -c "$(KERNELS)" >/dev/null 2>&1 & compiling=$$!; \
-		$(PIP) --editable .; failed=$$?; kill $$compiling 2>/dev/null; exit $$failed
+	@$(INSTALL) --editable .
 	@touch $@
 
-# The kernels are compiled while pip installs the tools, and collecting the tests compiles the modules that they import.
-# If either fails, the tests say why.
-$(DEV): $(SOURCES) | $(BIN)/pip
+# Collecting the tests compiles the modules that they import, which each worker of pytest would do for itself. If that
+# or the kernels fail, the tests say why.
+$(DEV): $(SOURCES) | $(UV)
 	@echo "installing with the tools for tests into .venv (about 525 MB, once) ..."
-	@$(PIP) --requirement requirements.txt
-	@$(BIN)/python -m gossip warmup >/dev/null 2>&1 & $(PIP) --editable '.[dev,board]'; failed=$$?; \
-		$(PYTEST) $(FAST) --collect-only >/dev/null 2>&1; wait; exit $$failed
+	@$(INSTALL) --editable '.[dev,board]'
+	@$(BIN)/gossip warmup >/dev/null 2>&1 & $(PYTEST) $(FAST) --collect-only >/dev/null 2>&1; wait
 	@touch $@ $(RUNTIME)
 
 # What ultralytics needs to train. Its own list has OpenCV with a GUI, and torchvision, which takes long to import.
 # tests/commands/programs/stand_ins replaces torchvision.
 ULTRALYTICS_NEEDS := opencv-python-headless polars psutil requests ultralytics-thop
 
-# The libraries that gossip has hooks for. The tests of one that cannot be installed are skipped.
+# The libraries that gossip has hooks for. Some have no build for every system, and their tests are then skipped.
 $(TORCH): | $(ANALYSIS)
 	@echo "installing PyTorch, JAX and TensorFlow for their tests into .venv (about 8 GB, once) ..."
-	@$(PIP) torch || echo "no PyTorch for this Python here: its tests are skipped"
-	@! $(BIN)/python -c 'import torch' 2>/dev/null || $(PIP) transformers accelerate lightning peft opacus
-	@! $(BIN)/python -c 'import torch' 2>/dev/null || { $(PIP) $(ULTRALYTICS_NEEDS) && $(PIP) --no-deps 'ultralytics==8.4.*'; }
-	@$(PIP) --editable '.[arrays-examples]' || echo "no JAX for this Python here: its tests are skipped"
-	@$(PIP) tensorflow$(if $(IS_MAC),,-cpu) || echo "no TensorFlow for this Python here: its tests are skipped"
-	@$(PIP) scipy attrs absl-py && $(PIP) --no-deps 'dp-accounting==0.7.*'  # it pins old versions of common packages
+	@{ $(INSTALL) torch transformers accelerate lightning peft opacus $(ULTRALYTICS_NEEDS) && \
+		$(INSTALL) --no-deps 'ultralytics==8.4.*'; } || $(call missing,PyTorch)
+	@$(INSTALL) --editable '.[arrays-examples]' || $(call missing,JAX)
+	@$(INSTALL) tensorflow$(if $(IS_MAC),,-cpu) || $(call missing,TensorFlow)
+	@$(INSTALL) scipy attrs absl-py && $(INSTALL) --no-deps 'dp-accounting==0.7.*'  # it pins old versions of common packages
+	@$(PYTEST) -m $(CHECKED) --collect-only >/dev/null 2>&1 || true  # compiles these libraries, as for $(DEV)
 	@touch $@
 
-# Waits for $(DEV), because two pip processes must not write to one environment at once.
+# In CI, a library that is missing is a failure.
+missing = { echo "$(1) could not be installed, so its tests cannot run"; test -z "$$CI"; }
+
 $(ANALYSIS): $(SOURCES) | $(DEV)
 	@echo "installing matplotlib, notebooks, ONNX and a cloud for tests into .venv (about 500 MB, once) ..."
-	@$(PIP) --editable '.[analysis,clouds,browser,onnx,onnxruntime,wheels]' tensorboard mlflow-skinny wandb
+	@$(INSTALL) --editable '.[analysis,clouds,browser,onnx,onnxruntime,wheels]' tensorboard mlflow-skinny wandb
 	@touch $@
 
 # An environment of its own: Sphinx needs a newer docutils than awscli, of the extra `clouds`, allows.
-$(DOCS): $(SOURCES) | $(BIN)/pip
+$(DOCS): $(SOURCES) | $(UV)
 	@echo "installing Sphinx into .venv/docs (about 450 MB, once) ..."
-	@$(BIN)/python -m venv .venv/docs
-	@.venv/docs/bin/python $(INSTALL) --editable '.[docs]'
+	@$(BIN)/python -m venv --without-pip .venv/docs
+	@$(call install_into,.venv/docs) --editable '.[docs]'
 	@touch $@
 
-# venv creates pip last, so an environment whose creation was interrupted is created again.
-$(BIN)/pip:
+# uv comes last, so an environment whose creation was interrupted is created again.
+$(UV):
 	$(if $(and $(shell command -v git),$(call version_of,$(PYTHON))),,$(error $(NEEDED)))
 	@$(if $(filter $(VERSION),$(call version_of,$(PYTHON))),$(PYTHON),$(FETCH_PYTHON)) -m venv .venv
+	@$(BIN)/python $(GET_UV)

@@ -1,7 +1,5 @@
 """Checks of the repository itself: no machine-specific paths, valid links and examples, and a working Makefile."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -114,14 +112,14 @@ def test_make_reinstalls_only_when_requirements_change(tmp_path: Path) -> None:
     """If the stamp files are newer than their sources, make runs only the target's own command."""
     (tmp_path / ".venv" / "bin").mkdir(parents=True)
     make(tmp_path, "--version")
-    for name in ("bin/pip", "installed", "installed-dev"):
+    for name in ("bin/uv", "installed", "installed-dev"):
         (tmp_path / ".venv" / name).touch()
     demo = make(
         tmp_path, "--dry-run", "demo", "--old-file=requirements.txt", "--old-file=pyproject.toml", "--old-file=setup.py"
     )
     assert demo.stdout.splitlines() == [".venv/bin/gossip demo"], demo
     changed = make(tmp_path, "--dry-run", "demo", "--what-if=requirements.txt")
-    assert "pip --disable-pip-version-check install" in changed.stdout
+    assert "uv pip install" in changed.stdout
 
 
 def test_all_tests_with_pytorch_are_marked_slow() -> None:
