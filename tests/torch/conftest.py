@@ -1,5 +1,6 @@
 """Fixtures for the PyTorch tests. These run in one xdist group, so that large packages are imported only once."""
 
+import multiprocessing
 from collections.abc import Iterator
 
 import pytest
@@ -13,6 +14,13 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
     server = ForkServer(tmp_path_factory.mktemp("forks"))
     yield server
     server.close()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _loader_workers_preloaded() -> None:
+    """Let a DataLoader's workers start from a server that has imported these, which each would take seconds to do."""
+    if "forkserver" in multiprocessing.get_all_start_methods():
+        multiprocessing.set_forkserver_preload(["gossip.torch"])
 
 
 @pytest.fixture(autouse=True)

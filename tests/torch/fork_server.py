@@ -4,12 +4,14 @@ Importing PyTorch, transformers and Lightning takes longer than a test's trainin
 forked instead, because it has threads.
 """
 
+import atexit
 import contextlib
 import gc
 import importlib
 import itertools
 import json
 import os
+import runpy
 import signal
 import socket
 import subprocess
@@ -84,6 +86,8 @@ def _serve(requests: socket.socket) -> str:
     from gossip.swarm.mixing.warmup import warm_up
 
     warm_up()
+    os.environ["TEST_USES"] = "matplotlib peft transformers"
+    runpy.run_path(str(CHECKOUT / "tests/plugins/quick_site/sitecustomize.py"))
     for name in PRELOADED:
         with contextlib.suppress(ModuleNotFoundError):  # the tests that need it are skipped
             importlib.import_module(name)
@@ -112,6 +116,15 @@ def _serve(requests: socket.socket) -> str:
     sys.exit()
 
 
+def _exit_at_once() -> None:
+    """End without freeing the libraries' objects, which takes a second. No test reads a script's exit status."""
+    with contextlib.suppress(OSError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(0)
+
+
 if __name__ == "__main__":
+    atexit.register(_exit_at_once)  # the first handler runs last, after gossip's
     sys.path[:] = sys.argv[2:]
     exec(_serve(socket.socket(fileno=int(sys.argv[1]))), {"__name__": "__main__"})
