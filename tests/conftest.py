@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
+from typing import Any
 
 import hypothesis
 import pytest
@@ -21,8 +22,8 @@ from harness.live.processes import ONE_THREAD
 
 # The slowest tests start first, in this order, so that parallel workers finish at about the same time.
 LONGEST_FIRST = (
-    "tests/torch/", "tests/platforms/test_wine.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/",
-    "tests/system/", "tests/interfaces/", "tests/commands/", "tests/released/",
+    "tests/torch/", "tests/platforms/test_wine.py", "tests/interfaces/", "tests/deploy/", "tests/commands/",
+    "tests/apps/board/", "tests/released/", "tests/homes/", "tests/system/",
 )  # fmt: skip
 # Tests of commands that manage Linux hosts. They use the local machine as the host, with fakes of ssh, systemd and
 # cloud tools, so they are skipped on other systems.
@@ -59,6 +60,19 @@ def pytest_configure(config: pytest.Config) -> None:
     # The tests run in parallel already, and these libraries' idle threads spin.
     for name in ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "TF_NUM_INTRAOP_THREADS", "TF_NUM_INTEROP_THREADS"):
         os.environ[name] = "1"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
+    """Apply `soak_except` to a function's cases. An unknown id is an error, since CI would lose that case."""
+    cases = yield
+    if isinstance(cases, list) and cases and (marker := cases[0].get_closest_marker("soak_except")):
+        if unknown := set(marker.args) - {case.callspec.id for case in cases}:
+            pytest.fail(f"soak_except of {cases[0].originalname} names no such cases: {sorted(unknown)}", pytrace=False)
+        for case in cases:
+            if case.callspec.id not in marker.args:
+                case.add_marker(pytest.mark.soak)
+    return cases
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

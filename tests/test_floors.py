@@ -1,13 +1,9 @@
 """Installs the minimum supported dependency versions, and checks that training and the web dashboard work.
 
 PyTorch is left out because it is too large to install here.
-
-Another version of Numba has to compile all kernels again. So make check keeps the installed Numba and its compiled
-kernels, and make soak tries the oldest one too.
 """
 
 import http.cookiejar
-import importlib.metadata
 import os
 import re
 import socket
@@ -25,33 +21,24 @@ from gossip.node.observe import read_events
 CHECKOUT = Path(__file__).parents[1]
 
 
-def minimum_requirements(with_oldest_numba: bool) -> list[str]:
-    """Return pip requirements that pin each dependency to its minimum version, or Numba to the installed one."""
+def minimum_requirements() -> list[str]:
+    """Return pip requirements that pin each dependency to its minimum version."""
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
     lines = (CHECKOUT / "requirements.txt").read_text().splitlines()
     requirements = [line for line in lines if line and not line.startswith("#")]
     requirements += project["optional-dependencies"]["board"]
     assert all(re.fullmatch(r"[a-z0-9-]+>=[0-9.]+", requirement) for requirement in requirements)
-    pins = [requirement.replace(">=", "==") for requirement in requirements]
-    if with_oldest_numba:
-        return pins
-    installed = [f"{name}=={importlib.metadata.version(name)}" for name in ("numba", "llvmlite")]
-    return [*installed, *(pin for pin in pins if not pin.startswith("numba=="))]
+    return [requirement.replace(">=", "==") for requirement in requirements]
 
 
-@pytest.fixture(
-    params=[
-        pytest.param(False, marks=pytest.mark.slow, id="installed Numba"),
-        pytest.param(True, marks=pytest.mark.soak, id="oldest Numba"),
-    ]
-)
-def python(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+@pytest.fixture
+def python(tmp_path: Path) -> Path:
     """The interpreter of a fresh virtual environment that has only the minimum versions installed."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "env"], check=True)
     python = tmp_path / "env" / "bin" / "python"
     pip = [sys.executable, "-m", "pip", "--python", python, "--disable-pip-version-check", "install", "--quiet"]
     result = subprocess.run(
-        [*pip, "--no-compile", "--retries", "1", "--only-binary", ":all:", *minimum_requirements(request.param)],
+        [*pip, "--no-compile", "--retries", "1", "--only-binary", ":all:", *minimum_requirements()],
         capture_output=True,
         text=True,
         check=False,
@@ -63,6 +50,7 @@ def python(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return python
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_minimum_versions_can_train_and_serve_board(python: Path, tmp_path: Path) -> None:
     """The request accepts gzip as browsers do, because live updates must not get stuck in a compression buffer."""

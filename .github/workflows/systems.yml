@@ -1,4 +1,4 @@
-# The quick tests and the demo on real Windows and macOS. This workflow has not run yet; .ci/run tests under Wine.
+# The quick tests and the demo on real Windows and macOS. This workflow has not run yet; make soak tests under Wine.
 name: systems
 on: [push, pull_request, workflow_dispatch]
 permissions:

@@ -14,11 +14,8 @@ def test_replaced_fraction_converts_to_churn_per_minute() -> None:
     assert setting.conditions().churn_per_min == pytest.approx(1.5)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("split", "accuracy", "megabytes"),
-    [pytest.param("iid", 0.958, 2.8, marks=pytest.mark.soak), ("dirichlet(0.3)", 0.955, 3.0)],
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("split", "accuracy", "megabytes"), [("iid", 0.958, 2.8), ("dirichlet(0.3)", 0.955, 3.0)])
 def test_default_settings_reach_the_recorded_accuracy_and_traffic(
     split: str, accuracy: float, megabytes: float
 ) -> None:

@@ -96,7 +96,7 @@ def cross_region_fraction(rule: str) -> float:
     return sum(is_remote) / len(is_remote)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_near_rule_reduces_exchanges_between_regions() -> None:
     """Four of a node's seven partners are in the other region; "near" chooses them a quarter as often."""
     assert cross_region_fraction("any") == pytest.approx(4 / 7, abs=0.06)

@@ -84,7 +84,7 @@ def test_every_notebook_runs_and_draws(source: Path, tmp_path: Path) -> None:
     assert "image/png" in build.build(source, tmp_path).read_text("utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.usefixtures("small_notebooks")
 def test_bandwidth_notebook_reports_on_a_run_folder_or_prints_one_error(tmp_path: Path) -> None:
     gossip.simulate(

@@ -26,7 +26,7 @@ def test_only_an_edit_of_a_source_file_renames_a_saved_run(tmp_path: Path) -> No
     assert last_edit_ns(tmp_path) == last_edit_ns(source) == later_ns
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_twice_resumed_simulation_ends_with_identical_models(tmp_path: Path) -> None:
     pytest.importorskip("cloudpickle")
     from harness import resuming

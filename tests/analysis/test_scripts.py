@@ -314,7 +314,7 @@ def test_missing_run_is_reported_in_one_line(tmp_path: Path) -> None:
         run_command("traffic.py", tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_speedup_judges_an_experiment(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "small.toml").write_text(SPEC.replace("classes(3)", "iid"), encoding="utf-8")
     options = ["--nodes", "2", "--same-data", "--samples", "2000", "--step", "20ms", "--json"]

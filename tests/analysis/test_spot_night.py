@@ -24,7 +24,7 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
             signal.signal(number, handler)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.posix("SIGKILL")
 def test_swarm_that_is_killed_continues_with_the_same_commands(lab: Lab) -> None:
     """The only fault kills both members without notice, after their first regular saves, and wipes a disk."""

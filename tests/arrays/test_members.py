@@ -82,6 +82,7 @@ def test_weights_are_saved_although_the_state_is_donated(tmp_path: Path) -> None
         assert swarm.params.tolist() == [1, 1, 1]
 
 
+@pytest.mark.soak
 def test_nnx_module_with_a_bound_step_ends_as_the_common_model(tmp_path: Path) -> None:
     nnx, optax = pytest.importorskip("flax.nnx"), pytest.importorskip("optax")
     models = [nnx.Linear(40, 20, rngs=nnx.Rngs(seed)) for seed in (0, 1)]
@@ -147,6 +148,7 @@ def test_newcomer_that_trains_its_own_weights_is_stopped(tmp_path: Path) -> None
         second.step(own)
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.parametrize("drops_result", [False, True])
 def test_loop_that_drops_the_updates_is_told(drops_result: bool, tmp_path: Path, capfd: Any) -> None:
     def make(number: int) -> Any:

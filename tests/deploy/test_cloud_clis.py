@@ -35,6 +35,7 @@ def distinct_commands(cloud: Cloud) -> list[str]:
     return list({(*command.split()[:3], *re.findall(r"--[a-z-]+", command)): command for command in commands}.values())
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("cloud", "command"),
     [(cloud, command) for cloud in (azure.AZURE, gcp.GCP) for command in distinct_commands(cloud)],
@@ -98,6 +99,7 @@ except HostError as error:
 """
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("status", "message", "expected"),
     [

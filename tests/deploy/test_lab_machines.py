@@ -75,6 +75,7 @@ def test_deployment_lifecycle_on_three_hosts(tmp_path: Path) -> None:
         assert not any((host.home / ".gossip").exists() for host in (first, second))
 
 
+@pytest.mark.soak
 def test_up_reports_each_failing_host_and_starts_the_others(tmp_path: Path) -> None:
     """Covers an unreachable host, a refused key, no Python, a full disk, and Ctrl-C during a real installation."""
     with laboratory(tmp_path, 4, without_key=(2,), small_disks=(4,)) as lab:
@@ -113,6 +114,7 @@ def test_up_reports_each_failing_host_and_starts_the_others(tmp_path: Path) -> N
         assert not (healthy.home / ".gossip").exists()
 
 
+@pytest.mark.soak
 def test_up_reaches_twenty_hosts_through_one_jump_host(tmp_path: Path) -> None:
     """By default sshd refuses some logins when more than ten arrive at once. Every host must still be reached."""
     with laboratory(tmp_path, 2) as lab:
@@ -123,6 +125,7 @@ def test_up_reaches_twenty_hosts_through_one_jump_host(tmp_path: Path) -> None:
         assert set(names) <= set(reached), output
 
 
+@pytest.mark.soak
 def test_each_host_trains_on_its_own_data_folder(tmp_path: Path) -> None:
     """The hostfile names each host's folder. The images stay on their host, and the model learns all classes."""
     with laboratory(tmp_path, 2) as lab:

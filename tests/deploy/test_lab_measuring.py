@@ -31,6 +31,7 @@ def open_ports(host: LabMachine) -> set[int]:
     return {int(line.split()[3].rpartition(":")[2]) for line in listening.stdout.splitlines()}
 
 
+@pytest.mark.soak
 def test_measure_detects_a_slow_link_and_a_closed_port(tmp_path: Path) -> None:
     """One host uploads at most 10 mbit/s, and the other blocks incoming connections. Both hosts are training."""
     spec = write_spec(tmp_path, 2)

@@ -221,7 +221,7 @@ def prepare(root: Path, key: str) -> None:
 
 
 @pytest.mark.root
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(1_800)  # installing Debian takes most of this time
 def test_node_survives_logout(container: SystemdContainer) -> None:
     """Starting a node enables lingering, with which systemd keeps a user's processes after logout.

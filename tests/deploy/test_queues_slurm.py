@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 SEED = 7
 
 
+@pytest.mark.soak
 def test_slurm_deployment_lifecycle(tmp_path: Path) -> None:
     """Covers invalid options, a repeated `up`, preemption, the time limit, and cleanup after killed commands."""
     with laboratory(tmp_path, 1, spare=2) as lab:

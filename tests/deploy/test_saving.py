@@ -95,6 +95,7 @@ def renter(user: User, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rente
     return Renter(user, tmp_path)
 
 
+@pytest.mark.soak_except("aws")
 @pytest.mark.slow
 @each_cloud
 def test_collect_wakes_a_machine_at_its_new_address_and_stops_it_again(renter: Renter, line: str) -> None:
@@ -146,6 +147,7 @@ def test_watch_notices_that_the_machine_has_stopped_meanwhile(renter: Renter, mo
     assert watched.exit_code == 0 and "n0/run/final.weights.h5" in watched.output
 
 
+@pytest.mark.soak_except("gcp")
 @pytest.mark.slow
 @each_cloud
 def test_down_deletes_only_the_machines_that_it_has_saved(renter: Renter, line: str) -> None:
@@ -193,6 +195,7 @@ def test_up_keeps_a_stopped_machine_that_it_cannot_save_unless_it_gets_purge(ren
     assert "vm delete" in renter.commands() and "vm create" in renter.commands()
 
 
+@pytest.mark.soak_except("finished")
 @pytest.mark.slow
 @pytest.mark.parametrize("outcome", ["left", "finished"])
 def test_up_saves_a_stopped_machine_and_replaces_it_unless_the_run_is_over(
@@ -220,6 +223,7 @@ def test_backup_counts_as_incomplete_once_a_node_is_started(renter: Renter) -> N
     assert renter.user.invoke("down").exit_code == 1 and renter.machines()
 
 
+@pytest.mark.soak_except("cut off-cut off-program1", "finished-own model-program0")
 @pytest.mark.slow
 @pytest.mark.parametrize("program", [{"outcome": "finished"}, {"outcome": "failed", "reason": "no-common-model"}])
 @pytest.mark.parametrize(("outcome", "state"), [("cut off", "cut off"), ("finished", "own model")])

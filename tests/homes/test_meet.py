@@ -17,6 +17,7 @@ from harness.live.homelab import Internet
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 
 
+@pytest.mark.soak_except("masquerade-6", "double-4")
 @pytest.mark.parametrize(("kind", "ip"), [("masquerade", 4), ("rst", 4), ("double", 4), ("masquerade", 6)])
 def test_two_homes_link_directly_and_outlive_the_meeting_point(
     net: Internet, gossip: Commands, kind: str, ip: int
@@ -75,6 +76,7 @@ def test_status_and_stop_work_from_another_home(net: Internet, gossip: Commands)
         assert node.wait_for("finished")["why"] == "stopped by the owner"
 
 
+@pytest.mark.soak
 @pytest.mark.skipif(importlib.util.find_spec("torch") is None, reason="needs PyTorch")
 def test_pytorch_members_in_two_homes_exchange_and_average(net: Internet, gossip: Commands) -> None:
     member = (sys.executable, str(Path(__file__).with_name("torch_member.py")))

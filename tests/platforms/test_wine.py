@@ -16,7 +16,7 @@ from harness.live.processes import ONE_THREAD, EventTail, GossipProcess, wait_un
 from tests.platforms import wine
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.soak,
     pytest.mark.xdist_group("wine"),
     pytest.mark.timeout(1800),  # includes installing Python and compiling the Numba kernels
     pytest.mark.skipif(not wine.is_wine_available(), reason=f"needs Wine on x86-64 Linux: {', '.join(wine.PROGRAMS)}"),

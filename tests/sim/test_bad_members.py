@@ -246,7 +246,7 @@ def test_bad_members_are_the_last_initial_nodes() -> None:
     assert [number for number in range(9) if bad.includes(number, 5)] == [3, 4]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_attacker_rejoining_under_new_keys_does_bounded_harm(tmp_path: Path) -> None:
     """Peers have no record of harm from a new key, and the attacker's nine keys outnumber the honest members.
 

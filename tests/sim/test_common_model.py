@@ -81,6 +81,7 @@ class Members:
         return Trainer(self.spec, self.seed, model, data, shard, order_seed=classes.start)
 
 
+@pytest.mark.soak_except("True-crash", "True-crash, then Ctrl-C")
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_own", "event"), [(True, "crash"), (False, "crash"), (True, "crash, then Ctrl-C")])
 def test_last_member_retains_classes_of_crashed_peer(is_own: bool, event: str) -> None:
@@ -118,7 +119,7 @@ def test_common_model_evaluation_excludes_latest_local_steps() -> None:
     assert after.common == (before.accuracy, before.loss)  # `common` holds the metrics of the common model
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_early_stopping_waits_until_late_members_class_is_learnt() -> None:
     """The best possible accuracy on these clusters is 0.93."""
     members = Members(gaussian_clusters(25), 0.3, time_s=600.0, early_stop_after_s=120.0)

@@ -19,7 +19,7 @@ def test_modelled_upload_keeps_to_the_cap_and_to_a_fixed_pace() -> None:
     assert often == pytest.approx(2 * rarely)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_modelled_upload_is_near_that_of_a_simulation(tmp_path: Path) -> None:
     experiment = gossip.experiment(SPEC, {"train.samples": 300_000})
     result = gossip.simulate(experiment, nodes=3, together=True, folder=tmp_path / "run").result

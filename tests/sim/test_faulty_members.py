@@ -82,6 +82,7 @@ class FaultyRun:
         return sorted((event["node"], event["kind"]) for event in self.events("finding"))
 
 
+@pytest.mark.soak_except("Kind.SMALL", "Kind.STREAMED")
 @for_each_model_size
 def test_faulty_member_is_reported_and_ends_with_healthy_model(tmp_path: Path, kind: Kind) -> None:
     run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0))
@@ -111,6 +112,7 @@ def test_both_members_of_a_diverging_pair_are_warned(tmp_path: Path) -> None:
     assert run.findings() == [("n0", "members far apart"), ("n1", "members far apart")]
 
 
+@pytest.mark.soak_except("Kind.SMALL")
 @for_each_model_size
 def test_newcomers_do_not_adopt_the_diverged_model_of_the_first_member(tmp_path: Path, kind: Kind) -> None:
     run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0), rates=(10.0, 0.1, 0.1))
@@ -121,6 +123,7 @@ def test_newcomers_do_not_adopt_the_diverged_model_of_the_first_member(tmp_path:
     assert np.std(run.loops[0].x - run.loops[1].x) < 0.05 * np.std(run.loops[1].x)
 
 
+@pytest.mark.soak_except("Kind.SMALL", "Kind.STREAMED")
 @for_each_model_size
 def test_healthy_member_of_a_pair_keeps_its_model_if_the_rates_differ(tmp_path: Path, kind: Kind) -> None:
     run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0), members=2, rates=(10.0, 0.1))
@@ -149,6 +152,7 @@ def run_with_replaced_weights(folder: Path, kind: Kind, numbers: set[int]) -> Fa
     return FaultyRun(folder, kind, faulty=(0.0, 0.0), before_step=replace_weights)
 
 
+@pytest.mark.soak_except("Kind.SMALL")
 @pytest.mark.parametrize("kind", [Kind.SMALL, Kind.MEDIUM])
 def test_member_whose_weights_are_replaced_downloads_the_model_again(tmp_path: Path, kind: Kind) -> None:
     healthy = FaultyRun(tmp_path / "healthy", kind, faulty=(0.0, 0.0))

@@ -135,7 +135,7 @@ def test_lazy_members_are_detected_within_20_audits() -> None:
     assert {verdicts[name][-1].outcome for name in ("usual", "fast")} == {"sound"}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_audit_detects_random_weights() -> None:
     """The attacker keeps resetting its model to random weights but really trains it, so each single step is valid."""
     swarm = AuditedSwarm(SPEC.replace("800_000", "250_000"))
@@ -163,13 +163,10 @@ HONEST_SETTINGS = {
     "batch normalisation": {"layers": ["conv 8 3x3", "batchnorm", "relu", "maxpool 2", "dense classes"]},
     "three bits": {"exchange": 'method = "3-bit"'},
 }
-IN_CI = ("non-IID data",)  # the other settings run only in soak tests
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [pytest.param(kind, marks=pytest.mark.slow if kind in IN_CI else pytest.mark.soak) for kind in HONEST_SETTINGS],
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", HONEST_SETTINGS)
 def test_audit_never_accuses_honest_members(kind: str) -> None:
     """With all of these settings, the member's gradient matches the auditor's up to rounding.
 

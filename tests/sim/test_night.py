@@ -14,6 +14,7 @@ CI_SEEDS = (5, 6, 8)  # a streamed, a medium and a small model
 SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed in CI_SEEDS else pytest.mark.soak) for seed in range(1, 31)]
 
 
+@pytest.mark.soak_except("6")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_night_ends_with_one_good_model_and_loses_little(seed: int) -> None:
     assert run_night(seed).faults["outage"] > 0

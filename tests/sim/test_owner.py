@@ -57,7 +57,7 @@ def seconds_until(swarm: SimSwarm, phase: Phase, within_s: float) -> float:
     return swarm.world.now() - started_at
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_command_reaches_64_nodes_within_a_second() -> None:
     """A new command is forwarded immediately on every link, so it needs about three hops."""
     swarm = start_swarm(64, network=NetworkModel(delay_s=0.1, jitter_s=0.05))

@@ -106,6 +106,7 @@ def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: in
     return LinkStatistics(utilisation, queues, suspected)
 
 
+@pytest.mark.soak_except("2-0.02-0.0005", "2-0.001-0.0005")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "delay_s", "step_s"),
@@ -114,7 +115,7 @@ def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: in
         (2, 0.001, 0.0005),
         (4, 0.08, 0.0005),
         (4, 0.01, 0.02),
-        pytest.param(8, 0.01, 0.0005, marks=pytest.mark.soak),
+        (8, 0.01, 0.0005),
     ],
 )
 def test_link_of_unknown_bandwidth_is_saturated_with_short_queue(count: int, delay_s: float, step_s: float) -> None:
@@ -144,6 +145,7 @@ def test_traffic_of_large_model_ramps_up_on_a_fast_link() -> None:
         assert sent[-1] - sent[0] > 19 * 500_000, name
 
 
+@pytest.mark.soak_except("1-1-inf")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("slow_count", "fast_count", "fast_rate"),
@@ -206,6 +208,7 @@ def test_uncapped_minority_is_not_treated_as_flooding() -> None:
     assert answered > 1.25 * refused  # 1.7 to 3.2 times, depending on the seed; 0.8 if large offers count as flooding
 
 
+@pytest.mark.soak_except("10")
 @pytest.mark.slow
 @pytest.mark.parametrize("factor", [10, 100])
 def test_one_slow_node_does_not_hold_up_the_others(factor: int) -> None:

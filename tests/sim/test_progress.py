@@ -51,16 +51,9 @@ def start_swarm(count: int, seed: int, settings: SwarmSettings, spread: float = 
 # -- Progress estimates ------------------------------------------------------------------------------------
 
 
+@pytest.mark.soak_except("4-1")
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("count", "seed"),
-    [
-        (4, 1),
-        (10, 2),
-        pytest.param(16, 1, marks=pytest.mark.soak),
-        pytest.param(64, 1, marks=pytest.mark.soak),
-    ],
-)
+@pytest.mark.parametrize(("count", "seed"), [(4, 1), (10, 2), (16, 1), (64, 1)])
 def test_progress_estimate_is_accurate_under_churn_and_unequal_speeds(count: int, seed: int) -> None:
     """Every estimate is within 1 % of the run from the truth, and within 1.5 % of every other estimate.
 
@@ -116,7 +109,6 @@ LIES: dict[str, Callable[[Status], Status]] = {
     "no time": lambda status: replace(status, run_s=0.0, swarm_samples=1),
     "the end": lambda status: replace(status, wants_end=True),
 }
-NOT_IN_COMBINED_LIE = ("more and more samples", "no time")  # `combine_all_lies` overwrites these
 
 
 def combine_all_lies(status: Status) -> Status:
@@ -125,18 +117,13 @@ def combine_all_lies(status: Status) -> Status:
     return replace(status, samples=10**15, swarm_samples=10**15, run_s=9e11)
 
 
+@pytest.mark.slow
+@pytest.mark.soak_except("all-4-1")
 @pytest.mark.parametrize(
     ("count", "seed", "lie"),
     [
-        pytest.param(4, 1, combine_all_lies, marks=pytest.mark.slow, id="all-4-1"),
-        pytest.param(4, 2, combine_all_lies, marks=pytest.mark.soak, id="all-4-2"),
-        pytest.param(8, 3, combine_all_lies, marks=pytest.mark.soak, id="all-8-3"),
-        *(
-            pytest.param(
-                4, 1, lie, marks=pytest.mark.slow if name in NOT_IN_COMBINED_LIE else pytest.mark.soak, id=name
-            )
-            for name, lie in LIES.items()
-        ),
+        *(pytest.param(*swarm, combine_all_lies, id="all-{}-{}".format(*swarm)) for swarm in ((4, 1), (4, 2), (8, 3))),
+        *(pytest.param(4, 1, lie, id=name) for name, lie in LIES.items()),
     ],
 )
 def test_single_liar_does_not_shift_learning_rates(count: int, seed: int, lie: Callable[[Status], Status]) -> None:
@@ -176,7 +163,7 @@ def end_reasons_and_spread(swarm: SimSwarm) -> tuple[set[str | None], float]:
     return {node.engine.finished for node in swarm.nodes.values()}, max(end_times) - min(end_times)
 
 
-@pytest.mark.parametrize("count", [4, pytest.param(24, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [4, pytest.param(24, marks=pytest.mark.soak)])
 def test_short_run_of_many_nodes_does_not_overshoot_its_sample_limit(count: int) -> None:
     """The run lasts only twelve seconds, so the progress of late members must be extrapolated until it is reported."""
     settings = SwarmSettings(samples_total=int(count * 12 * SAMPLES_PER_S))

@@ -37,6 +37,7 @@ def verdicts(node: SimNode) -> list[tuple[str, str, str]]:
     return [(e["address"], e["code"], e["advertised"]) for e in node.events_named("reachability")]
 
 
+@pytest.mark.soak_except("blocked address")
 @pytest.mark.slow
 @pytest.mark.parametrize("address", ["", "odd:7700"], ids=["no address", "blocked address"])
 def test_unreachable_node_exchanges_as_often_as_others(address: str) -> None:

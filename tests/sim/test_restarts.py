@@ -34,6 +34,7 @@ def exchange_count(node: SimNode) -> int:
     return node.node.exchanges.completed + node.node.exchanges.answered
 
 
+@pytest.mark.soak_except("0", "1", "2")
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
 def test_membership_recovers_after_random_crashes_and_restarts(seed: int) -> None:
     """A third of the restarted nodes have lost their disk."""
@@ -157,6 +158,7 @@ def test_simultaneous_restart_resumes_training_within_seconds(lost: tuple[str, .
     assert swarm.run(20, swarm.views_agree)
 
 
+@pytest.mark.soak_except("0", "1")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_random_restart_order_never_deadlocks(seed: int) -> None:

@@ -115,7 +115,7 @@ def test_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_no_live_node_is_declared_dead_when_hole_punching_fails_for_a_fifth_of_nodes() -> None:
     """Connections break often here, so nodes are often suspected of having crashed.
 

@@ -53,14 +53,14 @@ def test_recipe_gives_one_nodes_accuracy_sooner_from_more_samples(spec: Path) ->
     assert 0 < statuses[-1]["signal_share"] < 0.5 and {"rise", "signal"} & {event["rate_bound"] for event in statuses}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_rate_scaling_lowers_error_at_equal_samples(spec: Path) -> None:
     plain, scaled = simulate(spec, "plain", {}), simulate(spec, "scaled", SCALED)
     assert set(rate_scales(plain)) == {1.0} and 3 < max(rate_scales(scaled)) <= 6
     assert 1 - scaled.result["accuracy_min"] < 0.7 * (1 - plain.result["accuracy_min"])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_upload_cap_is_respected_and_lowers_rate_scale(spec: Path) -> None:
     changes = SCALED | {"train.learning_rate": 0.03, "train.samples": 30_000}
     uncapped, capped = simulate(spec, "free", changes), simulate(spec, "capped", changes | {"node.upload": "20 kB/s"})

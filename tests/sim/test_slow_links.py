@@ -33,6 +33,7 @@ def events(folder: Path, name: str) -> list[Any]:
     return list(read_events(folder / "events.jsonl", names=(name,)))
 
 
+@pytest.mark.soak_except("3")
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [2, 3, 4])
 def test_final_mean_is_quick_on_slow_links(tmp_path: Path, nodes: int) -> None:

@@ -197,6 +197,7 @@ def test_liar_shifts_step_count_by_at_most_its_own_steps(lie: Callable[[Status],
             assert max(map(abs, error)) <= run.tolerance + liar.node.lifecycle.last_report.samples, error
 
 
+@pytest.mark.soak_except("steps_s0", "steps_s1")
 @pytest.mark.slow
 @pytest.mark.parametrize("steps_s", [(20.0, 20.0), (6.0, 50.0), (60.0,) * 4])
 def test_final_averaging_waits_for_steps_in_progress(steps_s: tuple[float, ...]) -> None:

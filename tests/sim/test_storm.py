@@ -158,7 +158,7 @@ def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
     assert min(exchange_counts) > seconds / 2, exchange_counts
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_join_storm_survives_crash_of_seed_node() -> None:
     """The only node whose address the newcomers were given crashes. Other donors must supply the missing fragments."""
     storm = JoinStorm(seed=2, count=30)

@@ -14,6 +14,7 @@ PARAMETERS = 1 << 22
 STEPS = 60
 
 
+@pytest.mark.soak_except("3.0-1-7")
 @pytest.mark.parametrize(("step_s", "equal_steps", "seed"), [(0.4, 1, 4), (3.0, 1, 7), (3.0, 8, 8)])
 def test_a_streamed_model_fills_its_link_whatever_the_step_time(
     step_s: float, equal_steps: int, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

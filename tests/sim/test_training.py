@@ -101,7 +101,7 @@ class TrainingSwarm:
         return Trainer(spec, self.seed, model, self.dataset, indices, order_seed=order_seed)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_four_nodes_with_three_classes_each_learn_all_ten() -> None:
     """This is the project's main use case. Training alone, each node could learn only three of the ten digits."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)
@@ -148,7 +148,7 @@ def test_late_newcomer_matches_accuracy_despite_payload_loss(seed: int) -> None:
     assert sum(node.node.exchanges.failed for node in run.swarm.nodes.values()) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_late_newcomer_matches_accuracy_with_adamw() -> None:
     """The newcomer's Adam moments and step count start at 0.
 

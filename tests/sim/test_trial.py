@@ -49,7 +49,7 @@ def test_ci_seeds_cover_every_member_kind() -> None:
     assert {draw_member_kind(seed) for seed in CI_SEEDS} == set(Kind)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_trial_is_deterministic() -> None:
     assert run_trial(7) == run_trial(7) != run_trial(14)
 
@@ -60,6 +60,7 @@ def low_cap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.sim.trial.CAP_BYTES_PER_S", 2_000)
 
 
+@pytest.mark.soak_except("158")
 @pytest.mark.slow
 @pytest.mark.usefixtures("low_cap")
 @pytest.mark.parametrize("seed", [57, 158])
@@ -78,12 +79,13 @@ def test_capped_member_is_not_ignored_for_the_distance_that_its_cap_causes() -> 
     run_trial(17, Kind.SMALL)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_member_with_a_very_low_cap_still_exchanges() -> None:
     """Its replies to probes alone are more than its cap."""
     run_trial(26, Kind.SMALL)
 
 
+@pytest.mark.soak_except("broken link", "late fragment")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 273, 301], ids=["upload cap", "broken link", "late fragment"])
 def test_final_mean_is_completed_despite_a_fault(seed: int) -> None:
@@ -164,6 +166,7 @@ def accept_answer_from_any_peer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Exchanges, "on_answer", on_answer_from_any_peer)
 
 
+@pytest.mark.soak_except("skip_checksum-14", "apply_answer_twice-7", "accept_answer_from_any_peer-7")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("inject_bug", "first_seed"),
@@ -214,6 +217,7 @@ def refuse_large_copies_for_good(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(UnreadableBlocks, "take", take_and_forget)
 
 
+@pytest.mark.soak_except("report_every_peer-14-accept every honest member")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("inject_bug", "seed", "rule"),
@@ -231,7 +235,7 @@ def test_defence_that_shuts_out_honest_members_fails_the_trial(
         run_trial(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.usefixtures("low_cap")
 def test_member_that_never_accepts_large_copies_fails_the_trial(monkeypatch: pytest.MonkeyPatch) -> None:
     refuse_large_copies_for_good(monkeypatch)

@@ -26,7 +26,7 @@ def final_accuracy(node: GossipProcess) -> float:
     return finish_events[0]["accuracy"] if finish_events else 0.0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_honest_members_stay_accurate_despite_an_attacker(start_node: Start, write_spec: WriteSpec, gate: Gate) -> None:
     """The attacker takes part from the first step to the last."""
     spec = write_spec(train_samples=(HONEST_NODES + 1) * STEPS * 32, train_batch=32)

@@ -34,6 +34,7 @@ def test_upload_cap_holds_at_the_interface(start_node: Start, write_spec: WriteS
     assert max(fractions_of_cap) >= 0.5, "the nodes hardly exchanged, so the cap was not put to the test"
 
 
+@pytest.mark.soak
 def test_slow_links_cause_no_false_failure_detection(start_node: Start, write_spec: WriteSpec) -> None:
     """Liveness pings get through a saturated 1 mbit/s link with up to 3 s of queueing, even without an upload cap."""
     with machines(2) as hosts:

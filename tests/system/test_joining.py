@@ -9,7 +9,7 @@ from node_inputs import Start, WriteSpec
 LIAR = (sys.executable, str(Path(__file__).with_name("lying_node.py")))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_download_completes_when_a_donor_is_killed(start_node: Start, write_spec: WriteSpec) -> None:
     """A donor is killed between two fragments. The other donor sends only the fragments that are still missing."""
     # A model of 3.3 million parameters is sent as 64 fragments, 6.6 MB in total. The download takes a few tenths of a

@@ -47,6 +47,7 @@ def stop_after(launcher: GossipProcess, run: Path, name: str) -> Event:
     return event
 
 
+@pytest.mark.soak
 def test_train_predict_and_retrain_on_an_image_folder(start: Start, tmp_path: Path) -> None:
     rng = random.Random(1)
     for number in range(200):

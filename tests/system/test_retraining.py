@@ -12,7 +12,7 @@ LAYERS = ["conv 8 5x5", "relu", "maxpool 2", "dense 64", "relu", "dense classes"
 FROZEN = ["0.conv.weight", "0.conv.bias", "3.dense.weight", "3.dense.bias"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_last_layer_is_retrained_and_nothing_else(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:

@@ -135,7 +135,7 @@ def test_single_node_result_matches_eval_and_predict_works(
     assert sum(prediction["probabilities"].values()) == pytest.approx(1.0, abs=1e-3)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_four_nodes_learn_all_digits_of_mnist_from_three_each(start: Start, mnist: str, tmp_path: Path) -> None:
     """The tutorial's first experiment, with 4 % of its samples."""
     text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 160_000", (EXPERIMENTS / "mnist-mlp.toml").read_text())

@@ -72,8 +72,8 @@ def test_members_agree_when_unfreezing_at_different_times(tmp_path: Path) -> Non
 
     Two members unfreeze layer 2 at 10 % and 30 % of the run. The third member never unfreezes it.
     """
-    first = join(pretrained(), tmp_path / "0", steps=1_200)
-    members = [first, *(join(pretrained(), tmp_path / name, first.ticket) for name in "12")]
+    first = join(pretrained(), tmp_path / "0", steps=1_200, scaling="none")  # each member makes a third of the steps
+    members = [first, *(join(pretrained(), tmp_path / name, first.ticket, scaling="none") for name in "12")]
     barrier = threading.Barrier(3, timeout=120)
 
     def train_until(progress: float, swarm: Any) -> None:

@@ -17,6 +17,7 @@ from gossip.torch.sampler import new_sampler  # noqa: E402
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.soak_except("samples1-0.1")
 @pytest.mark.parametrize(("samples", "expected"), [((), 0.5), ((9_000, 1_000), 0.1)])
 def test_swarm_minimises_the_loss_of_the_pooled_samples(
     tmp_path: Path, samples: tuple[int, ...], expected: float

@@ -35,6 +35,7 @@ def test_the_manuals_loop_learns(forks: ForkServer, tmp_path: Path) -> None:
     assert float(accuracy.removeprefix("accuracy ").rstrip("%")) > 90
 
 
+@pytest.mark.soak
 def test_digits_and_finetune_examples_learn(forks: ForkServer, tmp_path: Path) -> None:
     accuracy = last_line(forks, tmp_path, "digits.py", "--steps", "800", "--save", "digits.pt")
     assert float(accuracy.removeprefix("accuracy ").rstrip("%")) > 85
@@ -42,6 +43,7 @@ def test_digits_and_finetune_examples_learn(forks: ForkServer, tmp_path: Path) -
     assert float(accuracy.removeprefix("accuracy ").rstrip("%")) > 90
 
 
+@pytest.mark.soak
 def test_text_example_learns(forks: ForkServer, tmp_path: Path) -> None:
     (tmp_path / "book.txt").write_text("the cat sat on the mat, and the dog sat on the cat. " * 400)
     assert float(last_line(forks, tmp_path, "text.py", "book.txt", "--steps", "70").removeprefix("loss ")) < 1.0

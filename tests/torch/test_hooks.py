@@ -549,6 +549,7 @@ def read_join_arguments(member: Process) -> list[str]:
     return line.split()[3:]
 
 
+@pytest.mark.soak
 def test_language_model_example_trains_with_two_members(forks: ForkServer, tmp_path: Path) -> None:
     """Each member runs the example as documented, on its own text."""
     transformers = pytest.importorskip("transformers")

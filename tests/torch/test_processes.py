@@ -118,6 +118,7 @@ print(json.dumps([digest, score, inner[0].weight.sum().item(), any(differences),
 """
 
 
+@pytest.mark.soak_except("streamed")
 @pytest.mark.parametrize("size", ["copied", "streamed"])
 def test_ranks_outwait_their_timeout_stay_equal_and_get_only_changes(
     size: str, forks: ForkServer, tmp_path: Path

@@ -29,6 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 nn = torch.nn
 
 
+@pytest.mark.soak_except("False-True", "False-False")
 @pytest.mark.parametrize("affine", [True, False])
 @pytest.mark.parametrize("is_compiled", [False, True])
 def test_renormalised_training_output_matches_eval_output(affine: bool, is_compiled: bool) -> None:
@@ -246,6 +247,7 @@ distributed.destroy_process_group()
 """
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("patient")
 def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp_path: Path) -> None:
     torch.manual_seed(1)

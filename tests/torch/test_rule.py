@@ -111,6 +111,7 @@ class TrainerPair:
         self.loop.poll()
 
 
+@pytest.mark.soak_except("adamw-0.0002")
 @pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.0005), ("adamw", 0.0002)])
 def test_pytorch_loop_matches_built_in_trainer(optimizer: str, rate: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two PyTorch members with disjoint classes must reach the same weights as two built-in trainers.

@@ -72,6 +72,7 @@ def test_members_learn_together_and_end_with_one_model(size_class: str, tmp_path
     assert run.curves()[-1]["loss"] == pytest.approx(run.loss, abs=0.01)
 
 
+@pytest.mark.soak
 def test_same_seed_reproduces_run_and_global_rng_is_unchanged(tmp_path: Path) -> None:
     state = torch.get_rng_state()
     digests = [
@@ -81,6 +82,7 @@ def test_same_seed_reproduces_run_and_global_rng_is_unchanged(tmp_path: Path) ->
     assert digests[0] == digests[1] != digests[2] and torch.get_rng_state().equal(state)
 
 
+@pytest.mark.soak
 def test_slow_link_limits_bytes_sent_per_second(tmp_path: Path) -> None:
     fast, slow = (run_simulation(MemberFactory(), tmp_path / link[0], link=link) for link in ("1 gbit/s", "64 kbit/s"))
     fast_rate, slow_rate = (max(n["bytes_sent"] for n in run.nodes) / run.result["seconds"] for run in (fast, slow))

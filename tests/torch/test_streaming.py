@@ -144,6 +144,7 @@ def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
     assert newcomer.received_fraction() < share_max + (0 if newcomer.is_streamed else 2 / 32)
 
 
+@pytest.mark.soak_except("streamed-dtype0-False-0.04", "streamed-dtype1-False-0.04", "copied-dtype2-True-0.2")
 @pytest.mark.usefixtures("patient")
 @pytest.mark.filterwarnings("error:the final averaging")
 @pytest.mark.parametrize(

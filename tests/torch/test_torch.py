@@ -54,6 +54,7 @@ def train(swarm: Any, optimizer: Any, model: Any, side: float) -> None:
             swarm.log(loss=loss)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("short_intervals", [None])  # turns that fixture off, to test the shipped intervals
 def test_two_members_learn_from_disjoint_data(tmp_path: Path) -> None:
     models = make_model(1), make_model(2)
@@ -423,6 +424,7 @@ distributed.destroy_process_group()
 """
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("patient")
 def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     """Two DistributedDataParallel ranks join as one member. Both ranks and their peer must end with the same model."""

@@ -116,6 +116,7 @@ def test_directory_page_escapes_untrusted_text(browser: Any) -> None:
     assert console_messages == []
 
 
+@pytest.mark.soak
 def test_drawn_digit_is_classified(address: str, browser: Any, tmp_path: Path) -> None:
     """A vertical stroke is classified as 1, both on the board and in the saved page."""
     page = browser.new_context(accept_downloads=True).new_page()
@@ -141,6 +142,7 @@ def classify_vertical_stroke(page: Any) -> str:
     return str(page.wait_for_selector(".guess span").inner_text())
 
 
+@pytest.mark.soak
 def test_browsers_share_changes_and_reconnect_after_restart(runs: Path, browser: Any) -> None:
     """A tag saved in one browser appears in the other. The page reports a lost server, and reconnects."""
     port = free_port()
@@ -159,6 +161,7 @@ def test_browsers_share_changes_and_reconnect_after_restart(runs: Path, browser:
         pages[1].wait_for_selector("#link:empty", state="attached")
 
 
+@pytest.mark.soak
 def test_live_updates_keep_keyboard_focus(runs: Path, browser: Any) -> None:
     """Updates must not steal the focus or close a drop-down. Runs can be sorted by any setting."""
     other = runs / "other"
@@ -214,6 +217,7 @@ def test_mean_curve_drops_dead_node_but_keeps_its_bytes(browser: Any) -> None:
     assert mean["bytes_sent"][-1] == 120
 
 
+@pytest.mark.soak_except("lenet", "resnet20")
 @pytest.mark.parametrize("preset", ["mlp2", "lenet", "cifar", "resnet20"])
 def test_browser_inference_matches_kernels(preset: str, browser: Any, tmp_path: Path) -> None:
     """The presets together cover every kind of layer."""
@@ -237,6 +241,7 @@ def test_browser_inference_matches_kernels(preset: str, browser: Any, tmp_path: 
     assert probabilities == pytest.approx(expected.tolist(), abs=2e-3)
 
 
+@pytest.mark.soak
 def test_uploaded_picture_gives_same_result_as_predict(runs: Path, address: str, browser: Any, tmp_path: Path) -> None:
     """The saved page also matches `gossip predict`, and rejects files that a browser would decode differently."""
     image = Image.new("RGBA", (300, 120))
@@ -268,6 +273,7 @@ def upload_picture(page: Any, picture: Path) -> tuple[str, str]:
     return label, probability
 
 
+@pytest.mark.soak
 def test_mistakes_view_draws_pictures_and_escapes_names(runs: Path, browser: Any, tmp_path: Path) -> None:
     """File and class names that look like HTML must be shown literally."""
     for number in range(60):
@@ -293,6 +299,7 @@ def test_mistakes_view_draws_pictures_and_escapes_names(runs: Path, browser: Any
     shutil.rmtree(run.path)
 
 
+@pytest.mark.soak
 def test_backbone_model_classifies_uploaded_photo(
     browser: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

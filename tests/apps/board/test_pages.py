@@ -120,6 +120,7 @@ def test_two_tabs_keep_each_others_notes_and_no_edit_is_lost(site: Site, page: A
     assert page.input_value("[aria-label=Note]") == too_long and "x" not in marks(run)["note"]
 
 
+@pytest.mark.soak
 def test_search_reads_what_people_type(site: Site, page: Any) -> None:
     good = site.write("good", result=FINISHED | {"accuracy": 0.995}, spec={"train": {"learning_rate": 0.02}})
     mark(good, tags=["best", "second try"], note="todo:retrain with seed=4")
@@ -139,19 +140,27 @@ def test_search_reads_what_people_type(site: Site, page: Any) -> None:
             assert " ".join(page.locator("tbody a").all_inner_texts()) == expected, search
 
 
-@pytest.mark.parametrize(
-    "values",
-    [(1, 1e-10, 1e-29), (1, 1e20, 2e35), (-1e300, 1e300), (0, 1e-40, 3e-40), (5e-324, 1.7e308), (2.31, 2.3), (7, 7)],
-)
-def test_any_finite_loss_gets_a_chart_with_labels(site: Site, page: Any, values: tuple[float, ...]) -> None:
-    site.write("a", *losses(*values))
-    page.goto(site.url("run", id="a"))
-    page.wait_for_selector(".uplot")
-    _, labels = page.evaluate(CHART)
-    assert 3 <= len(labels) == len(set(labels)) <= 12 and max(map(len, labels)) <= 9, labels
-    assert min(map(float, labels)) <= max(values) and max(map(float, labels)) >= min(values)
+def test_any_finite_loss_gets_a_chart_with_labels(site: Site, page: Any) -> None:
+    curves = (
+        (1, 1e-10, 1e-29),
+        (1, 1e20, 2e35),
+        (-1e300, 1e300),
+        (0, 1e-40, 3e-40),
+        (5e-324, 1.7e308),
+        (2.31, 2.3),
+        (7, 7),
+    )
+    for number, values in enumerate(curves):
+        site.write(f"run{number}", *losses(*values))
+        page.goto("about:blank")  # or the last chart would still be there
+        page.goto(site.url("run", id=f"run{number}"))
+        page.wait_for_selector(".uplot")
+        _, labels = page.evaluate(CHART)
+        assert 3 <= len(labels) == len(set(labels)) <= 12 and max(map(len, labels)) <= 9, (values, labels)
+        assert min(map(float, labels)) <= max(values) and max(map(float, labels)) >= min(values), (values, labels)
 
 
+@pytest.mark.soak
 def test_page_of_a_large_swarm_has_every_member_and_few_curves(site: Site, page: Any) -> None:
     """One member's log has the other 63, and a trainer's evaluations."""
     reports = [
@@ -222,6 +231,7 @@ def test_typed_numbers_are_read_by_their_columns_range(page: Any) -> None:
     assert page.evaluate(read, [list(case) for case in cases]) == [number for _, _, number in cases]
 
 
+@pytest.mark.soak_except("black-255")
 @pytest.mark.parametrize(("paper", "ink"), [("white", 0), ("black", 255)])
 def test_pen_shows_on_an_opened_picture(page: Any, tmp_path: Path, paper: str, ink: int) -> None:
     for name in ("network.js", "picture.js", "draw.js"):

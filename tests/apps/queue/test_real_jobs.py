@@ -161,6 +161,7 @@ def test_concurrent_adds_each_run_once(tmp_path: Path) -> None:
     assert (tmp_path / "ran").read_text() == "x\n" * 6
 
 
+@pytest.mark.soak
 def test_power_cuts_lose_no_job(tmp_path: Path) -> None:
     """With 20 jobs and 5 power cuts at random times, each job runs once or is marked as interrupted."""
     seed = 1

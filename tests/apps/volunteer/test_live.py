@@ -183,6 +183,7 @@ class ScriptedUser:
         print(line)
 
 
+@pytest.mark.soak
 def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_path: Path) -> None:
     """A key press stops the node at the next poll, and five idle minutes restart it.
 
@@ -228,6 +229,7 @@ def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_pa
     supervise(ScriptedUser())  # after a restart, the run is known to be over
 
 
+@pytest.mark.soak
 @pytest.mark.root
 def test_traffic_cap_is_not_exceeded_by_more_than_one_percent(start: Start, tmp_path: Path) -> None:
     """Traffic is measured at the network interface, including packet headers."""

@@ -10,6 +10,7 @@ import pytest
 HERE = Path(__file__).parent
 
 
+@pytest.mark.soak_except("end")
 @pytest.mark.slow
 @pytest.mark.parametrize("side", ["end", "begin"])
 def test_kernels_stay_within_array_bounds(side: str) -> None:

@@ -98,13 +98,14 @@ def run_on(cpu: str, folder: Path) -> dict[str, np.ndarray]:
     return dict(np.load(result))
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("cpu", "expected_tile"),
     [
         # expected_tile is [rows, vectors, has FMA].
-        pytest.param("haswell", [6, 1, True], marks=pytest.mark.slow, id="haswell"),
-        pytest.param("x86-64", [2, 1, False], marks=pytest.mark.soak, id="x86-64"),
+        pytest.param("haswell", [6, 1, True], id="haswell"),
+        pytest.param("x86-64", [2, 1, False], id="x86-64"),
     ],
 )
 def test_training_result_is_independent_of_cpu(cpu: str, expected_tile: list[int], tmp_path: Path) -> None:

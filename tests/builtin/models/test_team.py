@@ -68,7 +68,7 @@ def test_multi_threaded_gradient_is_bitwise_reproducible(chain: str) -> None:
         assert repeat[0] == loss and np.array_equal(repeat[1], gradient)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_sleeping_helpers_never_miss_a_step() -> None:
     """Helpers go to sleep soon after a step. Thousands of randomly timed steps try to hit that transition."""
     model = make_model("dense", 4)

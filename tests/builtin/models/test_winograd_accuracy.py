@@ -63,7 +63,7 @@ def test_largest_accurate_m_is_chosen(errors: dict[int, float], chosen: int, mon
         winograd_accuracy.largest_accurate_m.cache_clear()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_corrupted_transform_falls_back_to_smaller_m(tmp_path: Path) -> None:
     """An error of 0.001 in one of 36 entries would silently degrade training.
 

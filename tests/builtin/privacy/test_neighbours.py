@@ -73,6 +73,7 @@ def record_traffic(member_data: Own, founder_data: Own | None, monkeypatch: pyte
     return traffic
 
 
+@pytest.mark.soak_except("make_photos-False", "make_table-True")
 @pytest.mark.slow
 @pytest.mark.parametrize("joins", [False, True])
 @pytest.mark.parametrize("write", [make_photos, make_table])

@@ -109,6 +109,7 @@ def diseases(name: str, counts: list[int], seed: int) -> np.ndarray:
     return labels
 
 
+@pytest.mark.soak_except("300", "4000")
 @pytest.mark.parametrize("added", [300, 2_000, 4_000])
 def test_added_class_with_most_rows_leaves_room_for_the_old_ones(added: int, capsys: Any) -> None:
     """The best possible accuracy is 80 % in each class."""

@@ -87,11 +87,12 @@ def test_run_compiles_nothing_after_warm_up() -> None:
     assert run.stdout.strip() == "[]"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "missing",
     [
-        pytest.param(("dense.*.nb?", "optimizer.*.nb?", "augment.*.nb?"), marks=pytest.mark.slow, id="some"),
-        pytest.param(("*.nb?",), marks=pytest.mark.soak, id="all"),
+        pytest.param(("dense.*.nb?", "optimizer.*.nb?", "augment.*.nb?"), id="some"),
+        pytest.param(("*.nb?",), id="all"),
     ],
 )
 def test_helpers_compile_the_kernels_that_the_cache_lacks(missing: tuple[str, ...], tmp_path: Path) -> None:

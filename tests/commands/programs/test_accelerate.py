@@ -89,6 +89,7 @@ def distance(first: list[float], second: list[float]) -> float:
     return max(abs(a - b) for a, b in zip(first, second, strict=True))
 
 
+@pytest.mark.soak_except("accumulating", "own_schedule")
 @pytest.mark.parametrize("name", ["accumulating", "by_epochs", "own_schedule", "by_steps"])
 def test_two_members_divide_the_work_and_save_the_recipes_model(
     name: str, members: Members, programs: Any, capsys: Any

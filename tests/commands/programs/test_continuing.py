@@ -53,9 +53,9 @@ def first_state(folder: Path, *arguments: str, **variables: str) -> tuple[int, i
     return int(weight), int(progress), output
 
 
-@pytest.mark.parametrize("how", ["SIGTERM", "SIGINT", "gossip stop", "HANGS", "MOVES"])
-def test_stopped_program_continues_with_the_same_command(how: str, tmp_path: Path) -> None:
-    variables = {how: "1"} if how in ("HANGS", "MOVES") else {}
+@pytest.mark.parametrize(("how", "quirk"), [("SIGTERM", "HANGS"), ("SIGINT", "MOVES"), ("gossip stop", "")])
+def test_stopped_program_continues_with_the_same_command(how: str, quirk: str, tmp_path: Path) -> None:
+    variables = {quirk: "1"} if quirk else {}
     number = signal.SIGINT if how == "SIGINT" else signal.SIGTERM
     with running(tmp_path, *PROGRAM, **variables) as process:
         read_until(process, "trains")
@@ -76,6 +76,7 @@ def test_programs_own_handler_decides_whether_it_ends(tmp_path: Path) -> None:
         assert "handled" in finish(process)
 
 
+@pytest.mark.soak_except("folder0")
 @pytest.mark.parametrize("folder", [(), ("--run-dir", "mine")])
 def test_changed_command_and_fresh_begin_anew_and_keep_the_old_model(folder: tuple[str, ...], tmp_path: Path) -> None:
     for options, words in ((), ()), ((), ("--lr=2",)), (("--fresh",), ("--lr=2",)):

@@ -68,7 +68,7 @@ def test_plan_leaves_an_unfinished_run_and_all_files_as_they_are(project: Path) 
     assert str(result.exception).endswith(f"gossip plan -- {' '.join(LINE)}")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_predicted_time_is_that_of_a_simulated_swarm(project: Path) -> None:
     look, step_s = look_at(LINE, seconds=600.0, timeout_s=300.0), 0.1
     assert look.cosines and look.points[-1].movement > 0 and not (project.parent / "cache/uploaded").exists()

@@ -166,6 +166,7 @@ def largest_error(model: Any) -> float:
     return np.abs(model["weights"].ravel() - [1, 2, 3, 4]).max()
 
 
+@pytest.mark.soak_except("keras-")
 @pytest.mark.slow
 @pytest.mark.parametrize(("library", "scaling"), [("transformers", "none"), ("lightning", "none"), ("keras", "")])
 def test_unedited_programs_save_the_same_model(library: str, scaling: str, tmp_path: Path) -> None:
@@ -197,11 +198,12 @@ def test_two_machines_need_no_option_but_the_ticket(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_members_with_own_data_save_the_same_model(tmp_path: Path) -> None:
     """Each member's data determine only half of the weights."""
-    _, saved = run_pair(tmp_path, "transformers", "--own-data", ".", "--", sys.executable)
+    outputs, saved = run_pair(tmp_path, "transformers", "--own-data", ".", "--", sys.executable)
+    assert all(output.count("trains a second time") == 1 and "others join" not in output for output in outputs)
     assert largest_error(saved[0]) < 1
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @posix_only
 @pytest.mark.parametrize("library", ["transformers", "lightning"])
 def test_all_ranks_of_two_members_save_the_same_model(library: str, tmp_path: Path) -> None:
@@ -238,7 +240,7 @@ def test_plain_loop_is_stopped_unless_it_joins_and_then_its_children_stay_out(tm
     command = *LOCAL, "--own-data", ".", sys.executable, "-c"
     processes = (
         start(tmp_path / "joins", *command, PLAIN_LOOP + JOINING, PYTHONPATH=QUICK_SITE),
-        start(tmp_path / "alone", *command, PLAIN_LOOP),
+        start(tmp_path / "alone", *command, PLAIN_LOOP, PYTHONPATH=QUICK_SITE),
     )
     joined, alone = map(finish, processes, (0, 1), strict=True)
     assert "has warmed up" not in alone

@@ -18,14 +18,14 @@ from harness.live.processes import wait_until
 from tests.commands.programs.test_run import finish, posix_only, running, start
 
 SECRET = "0123456789abcdef" * 4
-# Each step adds 0.001 to the weights. While ../hold exists, the run stays far from its end.
+# Each step adds 0.005 to the weights. While ../hold exists, the run stays far from its end.
 PROGRAM = """
 import pathlib, time, numpy as np, gossip.arrays
 weights = {"w": np.zeros(300, np.float32)}
-with gossip.arrays.join(weights, steps=3000) as swarm:
+with gossip.arrays.join(weights, steps=600) as swarm:
     weights = swarm.params
     while not swarm.is_over:
-        weights = swarm.step({"w": weights["w"] + np.float32(0.001)})
+        weights = swarm.step({"w": weights["w"] + np.float32(0.005)})
         if swarm.members == 2 and swarm.progress > 0.1 and weights["w"][0] > 0.1:
             pathlib.Path("together").touch()
         time.sleep(0.2 if swarm.progress > 0.12 and pathlib.Path("../hold").exists() else 0.005)
@@ -35,7 +35,9 @@ np.save("model.npy", swarm.params["w"])
 
 @pytest.mark.slow
 @posix_only
-def test_members_meet_rejoin_and_do_not_repeat_a_finished_run(tmp_path: Path) -> None:
+@pytest.mark.soak_except("without its disk")
+@pytest.mark.parametrize("restarted", [(), ("second", "first")], ids=["without its disk", "with their disks too"])
+def test_members_meet_rejoin_and_do_not_repeat_a_finished_run(restarted: tuple[str, ...], tmp_path: Path) -> None:
     (secret := tmp_path / "secret").write_text(SECRET)
     (tmp_path / "hold").touch()
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -64,7 +66,7 @@ def test_members_meet_rejoin_and_do_not_repeat_a_finished_run(tmp_path: Path) ->
         assert f"waiting for the first member at {address}" in members["second"].stdout.readline()
         launch("first", "first")
         wait_for("second")
-        for name, folder in ("second", "second"), ("first", "first"), ("first", "empty-disk"):
+        for name, folder in *((name, name) for name in restarted), ("first", "empty-disk"):
             launch(name, folder)
             wait_for(folder)
         (tmp_path / "hold").unlink()

@@ -73,6 +73,7 @@ def test_output_that_a_parent_tracks_gets_no_ticket(tmp_path: Path) -> None:
     assert TICKET not in shown and "gossip ticket " in shown
 
 
+@pytest.mark.soak_except("wrap")
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("wandb"), reason="needs W&B")
 @pytest.mark.parametrize("console", ["wrap", "redirect"])

@@ -46,6 +46,7 @@ def arguments(command: str) -> list[str]:
     return [sys.executable if word == "python" else word for word in shlex.split(command)]
 
 
+@pytest.mark.soak
 @pytest.mark.posix
 def test_two_members_train_one_adapter_and_the_plan_leaves_it_alone(tmp_path: Path) -> None:
     pytest.importorskip("peft")

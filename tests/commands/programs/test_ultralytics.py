@@ -137,6 +137,7 @@ def test_late_joiner_shares_the_schedule_and_saves_the_same_model(tmp_path: Path
     assert len(images) == BATCHES * BATCH > len(set(images))
 
 
+@pytest.mark.soak
 def test_member_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     folder = tmp_path / "crashes"
     finish(start(folder), 9)
@@ -145,6 +146,7 @@ def test_member_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     assert epochs[0] in (2, 3) and epochs[-1] == EPOCHS - 1 and len(epochs) < 6.5 * BATCHES
 
 
+@pytest.mark.soak
 def test_early_stopping_ends_the_run_of_a_lone_member(tmp_path: Path) -> None:
     output = finish(start(tmp_path, patience=1, epochs=30))
     assert "early stopping votes to end the run" in output and "own_best.pt" not in output
@@ -153,6 +155,7 @@ def test_early_stopping_ends_the_run_of_a_lone_member(tmp_path: Path) -> None:
     assert "metrics/mAP50(B)" in log.read_text(encoding="utf-8") and open_run(log.parent).loss is not None
 
 
+@pytest.mark.soak
 def test_length_in_hours_gets_one_message(tmp_path: Path) -> None:
     output = finish(start(tmp_path, time=0.1), 1)
     assert "give epochs= instead" in output and "Traceback" not in output

@@ -107,6 +107,7 @@ def test_swarm_disagreement_falls_with_the_learning_rate() -> None:
     assert distances[1] < 0.25 * distances[0]
 
 
+@pytest.mark.soak_except("1")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_malicious_peer_cannot_replace_a_block_in_a_long_run(seed: int) -> None:

@@ -79,6 +79,7 @@ def are_equal(first: dict[str, Any], second: dict[str, Any]) -> bool:
     return all(torch.equal(values, second[name]) for name, values in first.items() if values.is_floating_point())
 
 
+@pytest.mark.soak_except("by_steps_saving_first", "by_epochs")
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_two_members_share_the_run_and_save_the_common_model(program: str, forks: ForkServer, tmp_path: Path) -> None:
     assert inspect.getsource(getattr(plain_loops, program)).count("# +") + 1 <= 5  # and the import
@@ -158,6 +159,7 @@ def test_member_with_less_data_of_its_own_follows_the_schedule_to_its_end(forks:
         assert len(member.rates) > STEPS / 4 and decay == sorted(decay, reverse=True) and decay[-1] < PEAK / 10
 
 
+@pytest.mark.soak_except("by_steps_saving_first", "without_optimizer")
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_single_member_trains_as_without_gossip(program: str, tmp_path: Path, monkeypatch: Any) -> None:
     def run() -> Any:
@@ -295,6 +297,7 @@ register_optimizer_step_pre_hook(record)
 """
 
 
+@pytest.mark.soak_except("default")
 @pytest.mark.parametrize("scaling", ["none", pytest.param("", id="default")])
 def test_ranks_count_alike_and_all_save_the_common_model(scaling: str, forks: ForkServer, tmp_path: Path) -> None:
     def start(name: str, script: str, ticket: str) -> Any:

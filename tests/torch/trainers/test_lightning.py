@@ -148,6 +148,7 @@ def test_reloaded_loaders_are_sharded(tmp_path: Path, monkeypatch: pytest.Monkey
     assert len(module.seen) == 3 and all(len(module.seen[epoch]) < 115 for epoch in range(3))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("patient", [None], ids=["shipped timeouts"])
 def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
     """Unfreezing at epoch 25 must follow the swarm's progress, and must reach the peer, which unfreezes nothing.
