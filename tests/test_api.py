@@ -27,7 +27,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> gossip.Run:
     return gossip.simulate(DIGITS, {"train.batch": 64}, nodes=2, step_s=0.01, together=True, folder=folder)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_train_returns_plain_records(tmp_path: Path) -> None:
     """The records can be passed directly to pandas or matplotlib."""
     run = gossip.train(DIGITS, {"train.batch": 64}, nodes=2, folder=tmp_path / "digits")

@@ -46,7 +46,7 @@ TRAINER_BENCHMARK_KEYS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_missing_pytorch_prints_an_install_hint() -> None:
     """PyTorch is optional, so many users will not have it."""
     script = str(BENCH / "trainer.py")

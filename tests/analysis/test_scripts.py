@@ -301,6 +301,7 @@ def test_script_reports_on_a_run_folder(
     assert table and json.loads(last)
 
 
+@pytest.mark.soak_except("traffic.py")
 @pytest.mark.slow
 @pytest.mark.parametrize("script", ["convergence.py", "traffic.py"])
 def test_script_plots_a_run_folder(script: str, run: finished_runs.Run, tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
     return Run("brief", "", members=2, other_data=True)
 
 
-@pytest.mark.soak_except("False-local", "True-sparse")
+@pytest.mark.soak_except("False-local")
 @pytest.mark.parametrize("method", ["local", "sparse"])
 @pytest.mark.parametrize("overlaps", [False, True])
 def test_rival_sends_no_more_than_its_link_carries(run: Run, method: str, overlaps: bool) -> None:

@@ -141,7 +141,7 @@ def test_saved_member_resumes_with_its_parameters_and_progress(xp: Any, tmp_path
         gossip.arrays.load(tmp_path / "saved.npz", {"z": params["z"]})
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_simulated_members_learn_each_others_rows(tmp_path: Path) -> None:
     def make_member(number: int) -> Any:
         return model(np), lambda params, progress: train(params, X[number::2]), loss

@@ -124,8 +124,7 @@ def test_pair_is_measured_although_the_device_is_many_steps_behind() -> None:
     assert signal.pairs >= 2
 
 
-@pytest.mark.soak_except("False")
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("streams", [False, True])
 def test_simulated_members_compare_gradients_at_the_same_weights(streams: bool, monkeypatch: Any) -> None:
     monkeypatch.setattr("gossip.arrays.model.is_streamed", lambda size, rule: streams)

@@ -42,6 +42,7 @@ def streamed(params: Any, state: Any = None) -> tuple[Leaves, OptimizerState, Le
     return leaves, averaged, LeafBlocks(leaves, averaged)
 
 
+@pytest.mark.soak_except("numpy")
 def test_blocks_match_the_flat_vector_and_the_users_arrays_stay_as_they_are(xp: Any) -> None:
     leaves, _, device = streamed(given := random_leaves(xp, 0))
     expected = as_blocks(given)
@@ -119,7 +120,7 @@ assert jax_parts._compiled.cache_info().currsize == 4  # the functions whose mem
 """
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_sharded_leaf_is_updated_without_being_gathered() -> None:
     pytest.importorskip("jax")
     four_devices = {"XLA_FLAGS": "--xla_force_host_platform_device_count=4", "JAX_PLATFORMS": "cpu"}

@@ -213,7 +213,7 @@ def test_simulate_rejects_invalid_rule_and_unsupported_attack() -> None:
         gossip.simulate(DIGITS_EXPERIMENT, rule=Rule(codec=FLOAT32), bad="1:flip")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_swarm_with_float32_codec_converges_to_one_model(tmp_path: Path) -> None:
     adam = {"train.optimizer": "adamw", "train.learning_rate": 0.003, "data.shards": 2}
     run = gossip.simulate(

@@ -74,7 +74,7 @@ def test_model_without_a_recipe_needs_the_recipe_option(tmp_path: Path) -> None:
     assert set(json_result("predict", model_file, DIGIT)["probabilities"]) == set(RECIPE.classes)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_eval_matches_classes_by_name(run: RunFolder, tmp_path: Path) -> None:
     """Matching by index would give a wrong accuracy for reordered classes. Unknown classes are an error."""
     glyphs = recipe_to_toml(RECIPE)

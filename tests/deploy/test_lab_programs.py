@@ -15,17 +15,17 @@ from cluster import slurm
 from datacentre import datacentre
 from laboratory import LabMachine, Laboratory, laboratory, poll, wait_for_members
 
-pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.soak, pytest.mark.timeout(900)]
 needs_transformers = pytest.mark.skipif(find_spec("transformers") is None, reason="needs transformers")
 ODD_ARGUMENTS = ["two words", 'it\'s "$HOME"', "--", "", "*"]
 TOKEN = "hub-token-0123456789"
 
 
-def up_args(lab: Laboratory, hosts: list[str], *command: str, library: str = "transformers") -> list[str]:
-    """Create a project with the library's program as train.py, and return the arguments that deploy it."""
+def up_args(lab: Laboratory, hosts: list[str], *command: str) -> list[str]:
+    """Create a project with user_program.py as train.py, and return the arguments that deploy it."""
     lab.working_folder = lab.folder / "my project"
     lab.working_folder.mkdir(exist_ok=True)
-    shutil.copy(Path(__file__).with_name(f"{library}_program.py"), lab.working_folder / "train.py")
+    shutil.copy(Path(__file__).with_name("user_program.py"), lab.working_folder / "train.py")
     lab.environment["HUB_TOKEN"] = TOKEN
     arguments = lab.up_args(Path("--env=HUB_TOKEN"), lab.hostfile(*hosts))
     return [*arguments, "--", *(command or ("python", "train.py", str(lab.folder / "hurry"), *ODD_ARGUMENTS))]
@@ -53,13 +53,12 @@ def finish_and_collect(lab: Laboratory, members: int) -> None:
     assert not [*results.glob("*/train.py"), *results.rglob("*.key")]
 
 
-@pytest.mark.soak_except("numpy")
-@pytest.mark.parametrize("library", ["numpy", pytest.param("transformers", marks=needs_transformers)])
-def test_program_trains_on_three_hosts_through_a_crash_and_a_stop(library: str, tmp_path: Path) -> None:
+@needs_transformers
+def test_program_trains_on_three_hosts_through_a_crash_and_a_stop(tmp_path: Path) -> None:
     with laboratory(tmp_path, 3) as lab:
         first, second, third = lab.hosts
-        up = up_args(lab, [first.ip, second.ip], library=library)
-        (lab.working_folder / "requirements.txt").write_text(f"{library}\n")
+        up = up_args(lab, [first.ip, second.ip])
+        (lab.working_folder / "requirements.txt").write_text("transformers\n")
         assert "sending 2 files" in lab.swarm(*up)
         lab.swarm("add", third.ip)
         wait_for_members(n0=first, n1=second, n2=third)
@@ -85,7 +84,6 @@ def test_program_trains_on_three_hosts_through_a_crash_and_a_stop(library: str, 
         assert "not sent (environments and results): results" in lab.swarm(*up)
 
 
-@pytest.mark.soak
 def test_each_failing_host_gets_one_error_and_a_failing_program_shows_its_last_lines(tmp_path: Path) -> None:
     with laboratory(tmp_path, 3, small_disks=(2,)) as lab:
         healthy, full_disk, no_data = lab.hosts
@@ -113,7 +111,6 @@ np.save("weights.npy", swarm.params)
 """
 
 
-@pytest.mark.soak
 def test_run_and_results_outlive_rented_machines(tmp_path: Path) -> None:
     """Each step adds 1 to the weights, so their final value shows that no step was lost with a machine.
 
@@ -143,7 +140,6 @@ def test_run_and_results_outlive_rented_machines(tmp_path: Path) -> None:
         assert np.load(lab.working_folder / "results/n0/weights.npy")[0] == pytest.approx(steps, abs=3)
 
 
-@pytest.mark.soak
 @needs_transformers
 def test_program_trains_as_slurm_jobs(tmp_path: Path) -> None:
     with laboratory(tmp_path, 1, spare=2) as lab, slurm(tmp_path / "slurm", lab.hosts[0].machine, lab.spare) as cluster:
@@ -163,7 +159,6 @@ def test_program_trains_as_slurm_jobs(tmp_path: Path) -> None:
             raise
 
 
-@pytest.mark.soak
 @pytest.mark.skipif(find_spec("torch") is None, reason="needs torch")
 def test_host_whose_pytorch_cannot_use_its_gpu_fails_before_the_program_starts(tmp_path: Path) -> None:
     with laboratory(tmp_path, 1) as lab:
@@ -176,7 +171,6 @@ def test_host_whose_pytorch_cannot_use_its_gpu_fails_before_the_program_starts(t
         assert "arguments" not in lab.swarm("logs")
 
 
-@pytest.mark.soak
 def test_member_saves_when_all_its_processes_get_sigterm_as_in_a_preempted_job(tmp_path: Path) -> None:
     with laboratory(tmp_path, 1) as lab:
         (host,) = lab.hosts

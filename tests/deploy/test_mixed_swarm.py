@@ -14,6 +14,7 @@ from harness.live.processes import is_running
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
+@pytest.mark.soak
 def test_swarm_spans_an_ssh_host_a_cluster_and_a_cloud(tmp_path: Path) -> None:
     """Three nodes train together: on an ssh host, in a Slurm job, and on a rented machine.
 

@@ -158,7 +158,7 @@ fi
         assert len((tmp_path / "asked").read_text().split()) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_concurrent_logins_are_limited(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All logins may go through one jump host, whose sshd accepts only ten at once."""
     monkeypatch.setattr(ssh_module, "CONCURRENT_LOGINS_MAX", 2)

@@ -616,8 +616,7 @@ def test_next_command_schedules_the_shutdown_after_a_power_cut(user: User, follo
     assert [machine["has_shutdown"] for machine in user.state()["machines"].values()] == [True]
 
 
-@pytest.mark.soak_except("0", "1")
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", range(8))
 def test_every_machine_gets_a_shutdown_after_a_random_kill(user: User, seed: int) -> None:
     """`up` or `down` gets SIGKILL just before or just after a cloud command."""

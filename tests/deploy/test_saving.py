@@ -95,8 +95,7 @@ def renter(user: User, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rente
     return Renter(user, tmp_path)
 
 
-@pytest.mark.soak_except("aws")
-@pytest.mark.slow
+@pytest.mark.soak
 @each_cloud
 def test_collect_wakes_a_machine_at_its_new_address_and_stops_it_again(renter: Renter, line: str) -> None:
     renter.rent(line)
@@ -129,7 +128,7 @@ def test_watch_prints_its_json_after_it_has_saved(renter: Renter) -> None:
     assert renter.state.is_saved(renter.state.load().hosts[0].label)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_watch_notices_that_the_machine_has_stopped_meanwhile(renter: Renter, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user's laptop has slept through the end of the hours."""
     renter.rent(GOOGLE)
@@ -223,7 +222,7 @@ def test_backup_counts_as_incomplete_once_a_node_is_started(renter: Renter) -> N
     assert renter.user.invoke("down").exit_code == 1 and renter.machines()
 
 
-@pytest.mark.soak_except("cut off-cut off-program1", "finished-own model-program0")
+@pytest.mark.soak_except("finished-own model-program0")
 @pytest.mark.slow
 @pytest.mark.parametrize("program", [{"outcome": "finished"}, {"outcome": "failed", "reason": "no-common-model"}])
 @pytest.mark.parametrize(("outcome", "state"), [("cut off", "cut off"), ("finished", "own model")])

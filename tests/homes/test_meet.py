@@ -47,6 +47,7 @@ def test_two_homes_with_random_ports_are_relayed(net: Internet, gossip: Commands
     assert "relayed" in output_text(status)
 
 
+@pytest.mark.soak
 def test_two_homes_keep_exchanging_without_the_meeting_point_and_the_founder(net: Internet, gossip: Commands) -> None:
     """The third node joins with a ticket from the second, which was started without --meet."""
     point, address = gossip.meet(net.public_host())
@@ -59,6 +60,7 @@ def test_two_homes_keep_exchanging_without_the_meeting_point_and_the_founder(net
     assert_exchanges_survive_kill(first, (third, second))
 
 
+@pytest.mark.soak
 def test_status_and_stop_work_from_another_home(net: Internet, gossip: Commands) -> None:
     """The commands run in a third home network. `stop` reads the owner's key from the first node's run folder."""
     _, address = gossip.meet(net.public_host())

@@ -245,6 +245,7 @@ def test_optimizers_schedule_follows_the_swarms_progress(tmp_path: Path, monkeyp
     assert np.allclose(model.get_weights()[0], initial_weight() - 0.25 * gradient, atol=1e-5)
 
 
+@pytest.mark.soak
 def test_members_lower_their_rates_and_stop_together(tmp_path: Path) -> None:
     """The second member's own score never improves, so that alone it would stop after a few epochs."""
 
@@ -287,6 +288,7 @@ def test_member_without_enough_epochs_waits_for_the_final_model(
     assert losses[0] == losses[1]
 
 
+@pytest.mark.soak
 def test_member_with_little_own_data_repeats_them(tmp_path: Path) -> None:
     def run(number: int, hooks: list[Any]) -> Any:
         return fit(keras_model(initial_weight(), keras.optimizers.SGD(1.0)), *hooks, epochs=2 if number else 100)
@@ -324,6 +326,7 @@ def test_single_member_that_stops_early_restores_its_best_weights(tmp_path: Path
     assert np.array_equal(model.get_weights()[0], stopping.best_weights[0])
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.parametrize("swaps", [False, True])
 def test_members_end_with_the_mean_of_their_moving_averages(tmp_path: Path, swaps: bool) -> None:
     """This average hardly moves, so it stays far from the final model."""
@@ -360,6 +363,7 @@ def test_interrupted_fit_leaves_the_swarm_and_can_go_on(tmp_path: Path, is_resta
     assert again.swarm.key == first.swarm.key and int(model.optimizer.iterations.numpy()) == 40
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.parametrize("by_plateau", [False, True])
 def test_restarted_fit_continues_its_schedule_after_ctrl_c_in_a_step(tmp_path: Path, by_plateau: bool) -> None:
     """The run begins at epoch 3. Ctrl-C comes when a step has just donated its arrays."""
@@ -542,6 +546,7 @@ class Tracking(layers.Layer):
         return inputs + self.average + self.constant
 
 
+@pytest.mark.soak_except("copied")
 @pytest.mark.parametrize("is_streamed", [False, True], ids=["copied", "large"])
 def test_non_trainable_weights_are_exchanged_once_they_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recwarn: pytest.WarningsRecorder, is_streamed: bool
@@ -681,6 +686,7 @@ def test_best_checkpoint_survives_a_member_that_leaves(tmp_path: Path) -> None:
     assert saved == {"epoch": [0, 0], 4: [0, 0]}
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.parametrize("is_swap_first", [False, True])
 def test_moving_average_of_the_mean_is_validated_by_swap_ema_weights(tmp_path: Path, is_swap_first: bool) -> None:
     """Alone, the mean is the member's own model, so both its training and its scores are those without gossip."""

@@ -27,7 +27,7 @@ def temp_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_cache_falls_back_to_temporary_folder(tmp_path: Path, temp_folder: Path) -> None:
     """Numba alone would fail with "no locator available".
 

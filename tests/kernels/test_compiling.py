@@ -119,7 +119,7 @@ assert twice(segments, numbers) == 10
 """
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_cached_kernel_can_be_called_from_newly_compiled_code() -> None:
     """Loading skips Numba's compiler state to save 26 MB per node. Compiling afterwards must still work."""
     warm_up()

@@ -22,7 +22,7 @@ from gossip.swarm.description import RunDescription
 from gossip.swarm.protocol.interface.messages import Greeting
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_member_records_all_others_with_their_names_and_departures() -> None:
     """With 20 members, most are not neighbours, so their names and statuses come through others."""
     swarm = SimSwarm(seed=1)

@@ -274,7 +274,7 @@ def test_invalid_subclass_raises_with_its_name(overrides: dict) -> None:
         policy.scores(np.ones(BLOCKS, np.float32), np.ones(BLOCKS, np.int32), Candidates(*np.zeros((3, BLOCKS), bool)))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_example_rule_in_the_manual_trains_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = Path(__file__).parents[2].joinpath("docs/reference/rule.md").read_text(encoding="utf-8")
     names = {}

@@ -81,7 +81,7 @@ class Members:
         return Trainer(self.spec, self.seed, model, data, shard, order_seed=classes.start)
 
 
-@pytest.mark.soak_except("True-crash", "True-crash, then Ctrl-C")
+@pytest.mark.soak_except("True-crash")
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_own", "event"), [(True, "crash"), (False, "crash"), (True, "crash, then Ctrl-C")])
 def test_last_member_retains_classes_of_crashed_peer(is_own: bool, event: str) -> None:

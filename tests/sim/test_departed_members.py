@@ -59,6 +59,7 @@ def test_no_class_is_untested_if_all_members_stay() -> None:
         assert not swarm.nodes[name].events_named("classes_absent")
 
 
+@pytest.mark.soak_except("stop")
 @pytest.mark.parametrize(
     "depart",
     [

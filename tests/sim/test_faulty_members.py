@@ -82,7 +82,7 @@ class FaultyRun:
         return sorted((event["node"], event["kind"]) for event in self.events("finding"))
 
 
-@pytest.mark.soak_except("Kind.SMALL", "Kind.STREAMED")
+@pytest.mark.soak_except("Kind.STREAMED")
 @for_each_model_size
 def test_faulty_member_is_reported_and_ends_with_healthy_model(tmp_path: Path, kind: Kind) -> None:
     run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0))
@@ -152,7 +152,7 @@ def run_with_replaced_weights(folder: Path, kind: Kind, numbers: set[int]) -> Fa
     return FaultyRun(folder, kind, faulty=(0.0, 0.0), before_step=replace_weights)
 
 
-@pytest.mark.soak_except("Kind.SMALL")
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", [Kind.SMALL, Kind.MEDIUM])
 def test_member_whose_weights_are_replaced_downloads_the_model_again(tmp_path: Path, kind: Kind) -> None:
     healthy = FaultyRun(tmp_path / "healthy", kind, faulty=(0.0, 0.0))

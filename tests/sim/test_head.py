@@ -66,7 +66,7 @@ def test_members_with_disjoint_classes_reach_optimal_accuracy_with_little_traffi
     assert max(node.ledger.total_bytes("sent") for node in swarm.nodes.values()) < 3.3e6
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_head_remembers_departed_members_class_even_if_it_resembles_another_class() -> None:
     """The only member with class 3 leaves, and the model must not forget that class.
 

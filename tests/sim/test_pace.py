@@ -38,6 +38,7 @@ def sent_each_second(swarm: SimSwarm, seconds: int) -> dict[str, list[int]]:
     return sent
 
 
+@pytest.mark.soak_except("2-0.001-0.0005", "2-0.05-0.0005")
 @pytest.mark.parametrize(
     ("count", "delay_s", "step_s"),
     [
@@ -208,8 +209,7 @@ def test_uncapped_minority_is_not_treated_as_flooding() -> None:
     assert answered > 1.25 * refused  # 1.7 to 3.2 times, depending on the seed; 0.8 if large offers count as flooding
 
 
-@pytest.mark.soak_except("10")
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("factor", [10, 100])
 def test_one_slow_node_does_not_hold_up_the_others(factor: int) -> None:
     """The slow node answers only between its steps. Meanwhile its partners exchange with other peers."""

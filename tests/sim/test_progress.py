@@ -76,7 +76,7 @@ def test_progress_estimate_is_accurate_under_churn_and_unequal_speeds(count: int
         assert max(map(abs, run_s)) < 1.5
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_newcomer_adopts_swarms_learning_rate() -> None:
     """Newcomers join at 50 % and 75 % of a two-minute run, and are compared after their own warm-up.
 

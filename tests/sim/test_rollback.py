@@ -73,7 +73,7 @@ def test_rollback_rewinds_progress_on_all_members() -> None:
     assert max(progress_samples(node) for node in swarm.alive()) < peak_samples / 2 + 20 * samples_per_s
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_offline_member_does_not_undo_rollback() -> None:
     """The offline member's checkpoint is ahead of the rolled-back swarm, so it would normally be preferred."""
     swarm = start_swarm(5)

@@ -71,7 +71,7 @@ def test_upload_cap_is_respected_and_lowers_rate_scale(spec: Path) -> None:
     assert sum(capped_scales) / len(capped_scales) < 0.8 * sum(uncapped_scales) / len(uncapped_scales)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_rate_that_is_high_already_is_raised_less(spec: Path) -> None:
     usual, high = (simulate(spec, str(rate), SCALED | {"train.learning_rate": rate}) for rate in (0.008, 0.5))
     assert statistics.median(rate_scales(high)) < 4.5 < statistics.median(rate_scales(usual))

@@ -53,7 +53,7 @@ def simulate(spec: Path, run: Path, *args: str, hash_seed: str = "") -> dict[str
     return result
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_same_seed_reproduces_run_exactly(spec: Path, tmp_path: Path) -> None:
     """This holds across processes and hash seeds. The digest is the SHA-256 of events.jsonl."""
     args = ("--preset", "home", "--step", "20ms")

@@ -48,7 +48,7 @@ def test_final_mean_is_quick_on_slow_links(tmp_path: Path, nodes: int) -> None:
     assert not [event for event in events(tmp_path, "finding") if event["kind"] == "link too slow"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("speed", [4_000.0, math.inf])
 def test_too_slow_link_is_reported_early(tmp_path: Path, speed: float) -> None:
     data, train = {"recipe": "glyphs", "shards": 2}, {"samples": 4 * 2 * 300, "batch": 4}

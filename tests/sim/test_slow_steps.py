@@ -97,6 +97,7 @@ def step_durations(count: int, step_s: float, spread: float) -> list[float]:
     return steps_s
 
 
+@pytest.mark.soak_except("2-1.0-0.001", "2-1.0-0.1", "2-1.0-4.0", "3-10.0-0.1", "5-10.0-20.0")
 @pytest.mark.parametrize(
     ("count", "spread", "step_s"),
     [
@@ -162,6 +163,7 @@ def restart(run: StepCountRun) -> None:
     run.swarm.restart("n1", timing=before.machine.timing, make_workers=run.workers)
 
 
+@pytest.mark.soak_except("crash-0.01", "crash-4.0", "join-4.0")
 @pytest.mark.slow
 @pytest.mark.parametrize("step_s", [4.0, 0.01, pytest.param(60.0, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("event", [pause, join, crash, restart])

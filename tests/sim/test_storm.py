@@ -175,7 +175,7 @@ def test_join_storm_survives_crash_of_seed_node() -> None:
     assert all(peer == victim for peer in declared_dead)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_corrupt_fragments_do_not_spread_in_join_storm() -> None:
     """A newcomer detects and replaces corrupt fragments before it trains on them or serves them."""
     storm = JoinStorm(seed=3, count=30, liar="n2")

@@ -117,7 +117,7 @@ def test_four_nodes_with_three_classes_each_learn_all_ten() -> None:
     assert max(accuracies.values()) - min(accuracies.values()) < 0.01, accuracies
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_two_nodes_with_crossing_offers_do_not_diverge() -> None:
     """If a round trip takes as long as the time between exchanges, both nodes often offer simultaneously.
 
@@ -130,7 +130,7 @@ def test_two_nodes_with_crossing_offers_do_not_diverge() -> None:
     assert run.relative_distance("a", "b") < 0.05
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 # With each of these seeds, lost fragments delay a newcomer.
 @pytest.mark.parametrize("seed", [4, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (5, 10))])
 def test_late_newcomer_matches_accuracy_despite_payload_loss(seed: int) -> None:

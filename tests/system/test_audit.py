@@ -16,7 +16,7 @@ AUDITS = 8  # maximum attempts: a gradient is not compared if the loss of its ba
 PARAMETERS = 101_770  # size of the test model
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_audit_flags_a_member_that_does_not_train(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """The honest member is not flagged and keeps training. Naming a member audits only that one."""
     spec = write_spec(model_preset="mlp", train_warmup=0.0)

@@ -31,7 +31,7 @@ def test_download_completes_when_a_donor_is_killed(start_node: Start, write_spec
     joiner.wait_for("status", 40.0, lambda event: event["step"] > 10)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_donor_with_corrupt_weights_is_distrusted(start_node: Start, write_spec: WriteSpec) -> None:
     """Weights that are 1,000 times too large would ruin the newcomer, and through it the swarm.
 

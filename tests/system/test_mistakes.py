@@ -126,7 +126,7 @@ def test_port_in_use_and_invalid_addresses_are_reported(start_node: Start, start
         assert "HOST:PORT" in error_line(start_node(spec, "--advertise", advertise))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_unusable_key_files_are_reported(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """Covers a malformed key, one that others can read, a folder, and a path in a missing folder."""
     spec = write_spec()
@@ -147,7 +147,7 @@ def test_unusable_key_files_are_reported(start_node: Start, write_spec: WriteSpe
     assert "cannot create the key file" in error_line(start_node(spec, "--key", tmp_path / "none" / "node.key"))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_invalid_tickets_are_reported(start_node: Start, write_spec: WriteSpec, closed_port: int) -> None:
     """Covers a typo, arbitrary text, an expired ticket, another swarm's ticket, and one whose members are gone."""
     member = start_node(write_spec(), name="member")

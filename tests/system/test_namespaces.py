@@ -18,6 +18,7 @@ from harness.live.processes import GossipProcess
 pytestmark = pytest.mark.root
 
 
+@pytest.mark.soak
 def test_node_byte_counts_match_the_interface_counters(start_node: Start, write_spec: WriteSpec) -> None:
     """Two real nodes train over encrypted links. Their counts agree with the interface's counters within 2 %."""
     spec = write_spec(model_preset="mlp", train_learning_rate=0.01, train_warmup=0.0)
@@ -50,6 +51,7 @@ def test_node_byte_counts_match_the_interface_counters(start_node: Start, write_
                 assert reported == pytest.approx(kernel_bytes[direction], rel=0.02)
 
 
+@pytest.mark.soak
 def test_two_machine_tutorial_runs_as_written(start: Start, gate: Gate, tmp_path: Path) -> None:
     """Each command runs on its machine, starting from an empty folder. Only the length of the run is reduced.
 

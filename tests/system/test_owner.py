@@ -80,7 +80,7 @@ def test_owner_can_pause_resume_set_lr_and_stop(start: Start, start_node: Start,
         assert (end["outcome"], end["why"]) == ("finished", "stopped by the owner")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_ban_removes_a_member_permanently(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """The banned node says why it exits, also when restarted. The others continue, and remember the ban."""
     first, second, third = start_swarm(start_node, write_spec())
@@ -163,7 +163,7 @@ def test_ban_revokes_old_tickets_but_admits_members_and_new_tickets(
     assert first.wait() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_rollback_restores_old_checkpoints_on_all_nodes(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """Running nodes roll back without a restart. A node that was offline rolls back when it returns."""
     spec = write_spec(node_checkpoint_every_s=1.0)
@@ -251,7 +251,7 @@ def test_train_creates_one_owner_key(start: Start, write_spec: WriteSpec, tmp_pa
     assert start("status", "--json").result()["when"] == "past"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_status_accepts_a_folder_an_address_or_a_ticket(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path, closed_port: int
 ) -> None:

@@ -29,8 +29,8 @@ def latest_status(node: GossipProcess) -> Event:
     return statuses[-1] if statuses else {"members": 0, "step": 0, "distance": 0.0, "t": 0.0}
 
 
+@pytest.mark.soak
 @pytest.mark.root
-@pytest.mark.slow
 def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec: WriteSpec) -> None:
     """Two of four nodes are behind firewalls. One is told not to listen, and the other detects it is unreachable.
 
@@ -97,7 +97,7 @@ def test_partitioned_swarm_merges_again(start_node: Start, write_spec: WriteSpec
         wait_until(have_converged, 30, "the halves agree again")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_briefly_suspended_node_is_not_declared_dead(start_node: Start, write_spec: WriteSpec) -> None:
     """After waking, it does not declare the others dead either. A temporary suspicion is allowed."""
     first = start_node(write_spec())

@@ -180,7 +180,7 @@ def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node
     assert "damaged" in last.err.read_text() and "start a new run with --fresh" in last.err.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_full_disk_is_reported_once_and_training_continues(start_node: Start, write_spec: WriteSpec) -> None:
     """A 600 kB file size limit imitates a full disk. Checkpoints need twice that, but the final model still fits."""
     file_size_limit: dict[str, Any] = {"prefix": ("bash", "-c", 'ulimit -f 600; exec "$@"', "bash", *PACED)}
@@ -198,7 +198,7 @@ def test_full_disk_is_reported_once_and_training_continues(start_node: Start, wr
     assert (node.run / "model.safetensors").stat().st_size > 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_member_that_is_killed_at_random_moments_comes_back_each_time(tmp_path: Path, forks: ForkServer) -> None:
     """Each restart has the same key and the newest checkpoint, and finds its swarm."""
     with contextlib.closing(Swarm(tmp_path / "swarm", ["victim", "calm0", "calm1"], ENDLESS, forks)) as swarm:
@@ -257,7 +257,7 @@ def test_failed_backup_is_reported_once_and_training_continues(start_node: Start
     assert node.out.read_text().count("no backup could be made") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_unwritable_model_fails_the_run_cleanly(start_node: Start, write_spec: WriteSpec) -> None:
     """The node logs a `finished` event with the reason, and prints no traceback."""
     spec = write_spec(model_preset="mlp", **SETTINGS)
@@ -313,7 +313,7 @@ def assert_caught_up(returning: GossipProcess) -> None:
     assert status["samples"] >= restored["samples"] and status["swarm_samples"] > restored["samples"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_node_far_behind_downloads_the_swarms_model(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """The restarted node's stale model is replaced, not averaged in, and all nodes end with the same accuracy."""
     first = start_node(write_spec(train_time="100 s", **SETTINGS), name="first")

@@ -77,7 +77,7 @@ def test_signal_makes_a_training_node_leave_and_save(start_node: Start, write_sp
         check_saved(node.run)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_starting_node_exits_immediately(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
@@ -226,7 +226,7 @@ def test_ctrl_c_twice_ends_a_swarm_and_its_backups(start: Start, write_spec: Wri
     assert "Traceback" not in launcher.err.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_launcher_exits_immediately_while_compiling(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     launcher = start("train", write_spec(), "--nodes", 2, PYTHONPATH=uncompiled_copy(tmp_path))
     launcher.wait_for_text("data ready")

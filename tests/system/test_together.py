@@ -30,6 +30,7 @@ def limit_steps(start: Start, founder: GossipProcess, steps: int) -> None:
     start("set", f"samples={steps * batch}", "--run", founder.run, "--json").result(60.0)
 
 
+@pytest.mark.soak
 def test_members_with_different_classes_learn_one_model(
     start_member: Start, start: Start, gate: Gate, tmp_path: Path
 ) -> None:

@@ -80,7 +80,7 @@ def test_swarm_outlives_its_first_node_and_still_lets_others_in(start_node: Star
         assert node.wait() == 0, node.diagnostics()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_short_run_includes_all_nodes_and_ends_near_its_sample_budget(
     start: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:

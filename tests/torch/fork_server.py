@@ -86,7 +86,7 @@ def _serve(requests: socket.socket) -> str:
     from gossip.swarm.mixing.warmup import warm_up
 
     warm_up()
-    os.environ["TEST_USES"] = "matplotlib peft transformers"
+    os.environ["TEST_USES"] = "matplotlib peft scipy transformers"
     runpy.run_path(str(CHECKOUT / "tests/plugins/quick_site/sitecustomize.py"))
     for name in PRELOADED:
         with contextlib.suppress(ModuleNotFoundError):  # the tests that need it are skipped

@@ -109,6 +109,7 @@ def test_members_agree_when_unfreezing_at_different_times(tmp_path: Path) -> Non
         member.optimizer.state_dict()
 
 
+@pytest.mark.soak
 def test_newcomers_and_resumed_members_get_unfrozen_layer(tmp_path: Path) -> None:
     """The newcomer's layer may be still frozen, already unfrozen, or loaded from a checkpoint."""
     with join(pretrained(), tmp_path / "a") as first:

@@ -489,6 +489,7 @@ def test_hooks_do_nothing_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPa
         assert steps == [1] and bias == -2.0 and outputs.mean() > 1
 
 
+@pytest.mark.soak_except("streamed-cpu")
 @pytest.mark.usefixtures("long_loop_timeouts")
 @pytest.mark.parametrize("kind", ["cpu", *{"cuda"}.intersection(REAL_DEVICES)])  # on MPS, only one thread may train
 @pytest.mark.parametrize("size", ["small", "copied", "streamed"])

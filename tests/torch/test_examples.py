@@ -49,6 +49,7 @@ def test_text_example_learns(forks: ForkServer, tmp_path: Path) -> None:
     assert float(last_line(forks, tmp_path, "text.py", "book.txt", "--steps", "70").removeprefix("loss ")) < 1.0
 
 
+@pytest.mark.soak_except("extra_options1")
 @pytest.mark.parametrize("extra_options", [[], ["--full"]])
 def test_a_language_model_is_fine_tuned_and_saved(forks: ForkServer, tmp_path: Path, extra_options: list[str]) -> None:
     transformers = pytest.importorskip("transformers")

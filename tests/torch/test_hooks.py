@@ -76,6 +76,7 @@ def test_advance_schedule_moves_forward_to_swarm_progress() -> None:
     advance_schedule(torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), 0.5, 100)
 
 
+@pytest.mark.soak
 def test_join_accepts_objects_prepared_by_accelerate(tmp_path: Path) -> None:
     accelerate = pytest.importorskip("accelerate")
     accelerator = accelerate.Accelerator(cpu=True)
@@ -199,6 +200,7 @@ def test_two_trainers_share_the_work(forks: ForkServer, tmp_path: Path) -> None:
     assert weights == pytest.approx(second_weights, abs=0.01), "they end with the members' mean"
 
 
+@pytest.mark.soak
 def test_load_best_model_at_end_is_not_overwritten(forks: ForkServer, tmp_path: Path) -> None:
     """Trainer loads the best checkpoint last. With `evaluates_mean`, that is an earlier mean of the members."""
     pytest.importorskip("transformers")
@@ -245,6 +247,7 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.parametrize("is_made_anew", [False, True])
 def test_interrupted_trainer_leaves_swarm_and_can_restart(tmp_path: Path, is_made_anew: bool) -> None:
     """Trainer does not report Ctrl-C to its callbacks, but a notebook cell must be able to run again."""
@@ -319,6 +322,7 @@ def test_lightning_without_epoch_limit_needs_steps(tmp_path: Path) -> None:
     assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.001
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("interval", ["step", "epoch"])
 def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) -> None:
     """The trainer makes only some of the run's steps. OneCycleLR raises an error if stepped beyond its end."""

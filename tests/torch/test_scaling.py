@@ -70,6 +70,7 @@ def simulated(members: int, noise: float, make_optimizer: Any, **options: Any) -
     return -models[0].weight.mean().item(), run.result["virtual_s"]
 
 
+@pytest.mark.soak_except("noise")
 @pytest.mark.parametrize(("noise", "time_shares"), [(10.0, (0.25, 0.45)), (0.1, (0.9, 1.1))], ids=["noise", "signal"])
 def test_swarm_moves_as_far_as_one_machine_and_sooner_if_gradients_are_noisy(
     tmp_path: Path, noise: float, time_shares: tuple[float, float]

@@ -152,6 +152,7 @@ def test_lightning_members_lower_their_rates_and_stop_together(tmp_path: Path) -
     assert run_pair(train, lightning_callback, tmp_path) == [pytest.approx(0.001)] * 2
 
 
+@pytest.mark.soak
 def test_hugging_face_members_lower_their_rates_and_stop_together(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
 

@@ -56,6 +56,7 @@ def size_class(request: Any, monkeypatch: pytest.MonkeyPatch) -> str:
     return request.param
 
 
+@pytest.mark.soak
 def test_members_learn_together_and_end_with_one_model(size_class: str, tmp_path: Path) -> None:
     members = MemberFactory()
     run = run_simulation(members, tmp_path / "run", link="10 mbit/s", delay_s=0.02, scaling="none")

@@ -144,7 +144,7 @@ def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
     assert newcomer.received_fraction() < share_max + (0 if newcomer.is_streamed else 2 / 32)
 
 
-@pytest.mark.soak_except("streamed-dtype0-False-0.04", "streamed-dtype1-False-0.04", "copied-dtype2-True-0.2")
+@pytest.mark.soak_except("streamed-dtype0-False-0.04")
 @pytest.mark.usefixtures("patient")
 @pytest.mark.filterwarnings("error:the final averaging")
 @pytest.mark.parametrize(
@@ -398,6 +398,7 @@ def test_a_full_disk_ends_downloads_but_not_training(make_member: MakeMember, mo
     assert len(caught) == 1 and not member.snapshot_files
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("as_on_a_gpu")
 @pytest.mark.filterwarnings("error:the final averaging", "error:swarm.mean")
 def test_members_on_gpus_get_the_mean_and_end_with_the_same_model(make_member: MakeMember) -> None:

@@ -54,6 +54,7 @@ def take_turns(pair: list[Any], batches: list[Iterator[Any]], turns: list[int]) 
     return used
 
 
+@pytest.mark.soak_except("0")
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_slow_latecomer_gets_samples_of_its_own(pair: list[Any], workers: int) -> None:
     loaders = [DataLoader(Numbers(range(10_000)), 4, num_workers=workers) for _ in pair]

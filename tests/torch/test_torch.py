@@ -499,6 +499,7 @@ def test_save_converts_numpy_scalars(tmp_path: Path) -> None:
         gossip_torch.restore(tmp_path / "odd.pt", scheduler=scheduler)
 
 
+@pytest.mark.soak
 def test_compiled_step_is_counted_without_warnings(tmp_path: Path) -> None:
     """torch.compile would warn if it traced the hooks, which use threads and clocks."""
     model = make_model(1)
@@ -579,6 +580,7 @@ def test_finished_run_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyP
         assert (tmp_path / "runs" / folder).exists() and swarm.progress == 1
 
 
+@pytest.mark.soak
 def test_ticket_stays_valid_after_founder_leaves(tmp_path: Path) -> None:
     """A ticket lasts for a year, and is updated with the addresses of the current members."""
     models = [make_model(seed) for seed in range(3)]

@@ -124,6 +124,7 @@ def train_lightning(folder: Path, join_options: Any, on_step: Any, resumes: bool
     return module.net
 
 
+@pytest.mark.soak_except("train_lightning")
 @pytest.mark.parametrize("train", [train_hugging_face, train_lightning])
 def test_trainer_with_little_data_trains_to_the_end_across_a_restart(tmp_path: Path, train: Any) -> None:
     rates = []
@@ -170,6 +171,7 @@ def train_with_plain_peer(folder: Path, train: Any, **options: Any) -> float:
     return distance(model, peer.model.net)
 
 
+@pytest.mark.soak_except("train_lightning")
 @pytest.mark.parametrize("train", [train_hugging_face, train_lightning])
 def test_trainer_waits_for_the_final_model_after_max_steps(tmp_path: Path, train: Any) -> None:
     assert train_with_plain_peer(tmp_path, train, max_steps=8) < 0.02

@@ -287,7 +287,7 @@ def test_monitor_misses_nothing_when_the_clock_is_set_back(tmp_path: Path) -> No
     assert notifications == ["a: training may be going wrong"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_notification_error_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("apprise.Apprise.notify", lambda *_, **__: False)
     monkeypatch.setenv("https_proxy", "http://user:hunter2@proxy.invalid:3128")

@@ -187,6 +187,7 @@ def test_live_updates_keep_keyboard_focus(runs: Path, browser: Any) -> None:
     shutil.rmtree(other)
 
 
+@pytest.mark.soak
 def test_slow_view_does_not_replace_a_newer_one(address: str, browser: Any) -> None:
     """The user has navigated elsewhere by the time the first view's data arrives."""
     page = browser.new_page()
@@ -217,7 +218,7 @@ def test_mean_curve_drops_dead_node_but_keeps_its_bytes(browser: Any) -> None:
     assert mean["bytes_sent"][-1] == 120
 
 
-@pytest.mark.soak_except("lenet", "resnet20")
+@pytest.mark.soak_except("lenet")
 @pytest.mark.parametrize("preset", ["mlp2", "lenet", "cifar", "resnet20"])
 def test_browser_inference_matches_kernels(preset: str, browser: Any, tmp_path: Path) -> None:
     """The presets together cover every kind of layer."""

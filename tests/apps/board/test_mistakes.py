@@ -71,7 +71,7 @@ def test_repeated_polls_start_only_one_evaluation(run: RunFolder, tmp_path: Path
     assert evaluated_runs == [run.path, other_run.path]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_evaluation_runs_in_a_subprocess(run: RunFolder) -> None:
     """The first poll starts the evaluation, and later polls return its cached report."""
     evaluator = BackgroundEvaluator()

@@ -66,6 +66,7 @@ def losses(*values: float) -> list[dict[str, Any]]:
     return [{"event": "metrics", "step": step, "loss": loss} for step, loss in enumerate(values, 1)]
 
 
+@pytest.mark.soak
 def test_compared_curves_never_turn_back_when_nodes_join_or_restart(site: Site, page: Any) -> None:
     """Every node makes ten steps a second. The loss depends on the time alone, so its mean must fall steadily."""
     lives = (("first", 0, 100), ("late", 30, 60), ("late", 70, 120), ("last", 50, 120))
@@ -140,6 +141,7 @@ def test_search_reads_what_people_type(site: Site, page: Any) -> None:
             assert " ".join(page.locator("tbody a").all_inner_texts()) == expected, search
 
 
+@pytest.mark.soak
 def test_any_finite_loss_gets_a_chart_with_labels(site: Site, page: Any) -> None:
     curves = (
         (1, 1e-10, 1e-29),
@@ -176,6 +178,7 @@ def test_page_of_a_large_swarm_has_every_member_and_few_curves(site: Site, page:
     assert page.evaluate(CHART)[0] == [[1, 2], [1, 1]]  # a chart gets the logarithm of a loss
 
 
+@pytest.mark.soak
 def test_run_that_its_owner_has_ended_is_stopped(site: Site, page: Any) -> None:
     end = {"event": "finished", "outcome": "finished", "why": STOPPED}
     site.write("node", end, result=end)
@@ -231,7 +234,7 @@ def test_typed_numbers_are_read_by_their_columns_range(page: Any) -> None:
     assert page.evaluate(read, [list(case) for case in cases]) == [number for _, _, number in cases]
 
 
-@pytest.mark.soak_except("black-255")
+@pytest.mark.soak
 @pytest.mark.parametrize(("paper", "ink"), [("white", 0), ("black", 255)])
 def test_pen_shows_on_an_opened_picture(page: Any, tmp_path: Path, paper: str, ink: int) -> None:
     for name in ("network.js", "picture.js", "draw.js"):

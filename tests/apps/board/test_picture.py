@@ -69,7 +69,7 @@ def pictures() -> dict[str, bytes]:
     }
 
 
-@pytest.mark.soak_except("pad-shape0", "pad-shape1")
+@pytest.mark.soak_except("pad-shape1")
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("fit", FITS)

@@ -199,7 +199,7 @@ def test_corrupt_queue_file_raises_spec_error(tmp_path: Path) -> None:
         Store(tmp_path / "queue.sqlite")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_polling_a_long_dependency_chain_is_fast(queue: QueueHarness) -> None:
     """The scheduler polls twice a second, so a poll must be fast even if each job depends on the previous one."""
     previous_job = queue.add(cores=4)

@@ -146,6 +146,7 @@ def test_volunteer_downloads_features_and_needs_no_backbone_weights(start: Start
     assert [*tmp_path.glob("lent/*/manifest.json")] and not (tmp_path / "lent" / "backbones").exists()
 
 
+@pytest.mark.soak
 def test_node_reports_its_traffic_without_events(start: Start, tmp_path: Path) -> None:
     """A node writes no events while it downloads data. This test simulates that by never reading them."""
     run = OpenRun(id="run", title="", ticket=start_run(start, tmp_path))

@@ -78,7 +78,7 @@ def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
     assert verdict.figures["gradient_cosine"] > 0.9999 and verdict.figures["loss_correlation"] > 0.5
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_work_with_deflation_is_sound() -> None:
     """The judge does not have the member's preconditioner, so the member must send its gradient before deflation."""
     experiment = from_table(EXPERIMENT_SETTINGS, {"train.optimizer": "deflated"})

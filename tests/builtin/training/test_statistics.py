@@ -64,7 +64,7 @@ def mixed_pair(glyphs: Dataset) -> tuple[Trainer, Trainer]:
     return trained_pair(glyphs, True)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_exchanges_average_running_statistics(glyphs: Dataset, mixed_pair: tuple[Trainer, Trainer]) -> None:
     """The momentum of running statistics must also stay 0."""
     isolated_pair = trained_pair(glyphs, False)

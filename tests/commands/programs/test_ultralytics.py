@@ -106,6 +106,7 @@ def result(folder: Path) -> dict[str, Any]:
     return json.loads((folder / "result.json").read_text())
 
 
+@pytest.mark.soak
 def test_late_joiner_shares_the_schedule_and_saves_the_same_model(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("GOSSIP_SCALING", "none")
     process = start(tmp_path / "first")
@@ -146,7 +147,6 @@ def test_member_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     assert epochs[0] in (2, 3) and epochs[-1] == EPOCHS - 1 and len(epochs) < 6.5 * BATCHES
 
 
-@pytest.mark.soak
 def test_early_stopping_ends_the_run_of_a_lone_member(tmp_path: Path) -> None:
     output = finish(start(tmp_path, patience=1, epochs=30))
     assert "early stopping votes to end the run" in output and "own_best.pt" not in output

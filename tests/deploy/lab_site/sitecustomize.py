@@ -44,5 +44,5 @@ if sys.orig_argv[2:5] == ["-m", "gossip", "node"] or "gossip.deploy.queued_node"
     slow_down_steps()
 elif any(word.endswith("swarm.py") for word in sys.orig_argv):
     shorten_waits()
-elif sys.orig_argv[1:2] == ["train.py"] and sys.orig_argv[2:]:  # *_program.py; the other programs take no arguments
+elif sys.orig_argv[1:2] == ["train.py"] and sys.orig_argv[2:]:  # user_program.py; the other programs take no arguments
     start_trainer_quickly()

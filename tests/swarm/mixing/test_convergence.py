@@ -62,6 +62,7 @@ class Swarm:
         return float(np.sqrt(np.mean(self.curvature * deviation**2) / self.curvature.mean()))
 
 
+@pytest.mark.soak_except("array_store-1-4-0.25", "array_store-2-8-0.5", "array_store-3-8-1.0")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("new_store", "seed", "every", "fraction"),
@@ -92,7 +93,7 @@ def test_swarm_converges_when_every_fifth_answer_is_lost() -> None:
     assert swarm.error() < 0.2
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_swarm_disagreement_falls_with_the_learning_rate() -> None:
     distances = []
     for rate in (0.1, 0.01):
@@ -107,8 +108,7 @@ def test_swarm_disagreement_falls_with_the_learning_rate() -> None:
     assert distances[1] < 0.25 * distances[0]
 
 
-@pytest.mark.soak_except("1")
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_malicious_peer_cannot_replace_a_block_in_a_long_run(seed: int) -> None:
     assert max_weight_with_malicious_peer(array_store, seed, rounds=600) < 2

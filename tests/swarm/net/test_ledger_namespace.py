@@ -64,7 +64,7 @@ def start(role: str, name: str, traffic_s: float) -> subprocess.Popen[str]:
     return process
 
 
-@pytest.mark.soak_except("2.0")
+@pytest.mark.soak
 @pytest.mark.parametrize("traffic_s", [0.0, 2.0])
 def test_ledger_agrees_with_the_interface_within_two_percent(traffic_s: float) -> None:
     """The run without traffic checks the handshake and heartbeats, which are too small to show otherwise."""

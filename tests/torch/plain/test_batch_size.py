@@ -30,6 +30,7 @@ def test_size_is_reported_once_if_it_is_steady(steps: list[list[int]], expected:
     assert list(filter(None, sizes)) == expected and not model._forward_pre_hooks
 
 
+@pytest.mark.soak
 def test_compiled_model_is_compiled_once() -> None:
     graphs = []
     model = torch.nn.Linear(2, 1)

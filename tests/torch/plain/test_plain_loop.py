@@ -339,6 +339,7 @@ def test_only_a_changing_copy_without_an_optimizer_is_taken_for_an_average(is_tr
     assert bool(average.changed_tensors()) != is_trained
 
 
+@pytest.mark.soak_except("error", "save")
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("ending", ["break", "block", "error", "save"])
 def test_member_that_stops_alone_gets_the_final_model_unless_it_fails_or_means_to_return(

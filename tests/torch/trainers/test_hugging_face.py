@@ -62,6 +62,7 @@ def test_smaller_batch_continues_the_run_with_its_samples(tmp_path: Path, fits: 
     assert model.samples == pytest.approx(400, abs=25)
 
 
+@pytest.mark.soak_except("True")
 @pytest.mark.parametrize("has_own_data", [False, True])
 def test_members_in_one_folder_load_and_save_the_best_model(tmp_path: Path, has_own_data: bool) -> None:
     """The second member's fifth evaluation has the best score."""

@@ -106,6 +106,7 @@ class ManualOptimization(Module):
         ]
 
 
+@pytest.mark.soak_except("ManualOptimization-length1", "SkipsBatches-length0")
 @pytest.mark.parametrize(
     ("module_class", "length"),
     [
@@ -139,6 +140,7 @@ def test_manually_stepped_schedules_follow_swarm(tmp_path: Path) -> None:
     assert trainer.global_step < 110 and step_schedule_position >= 62 and epoch_schedule_position >= 3
 
 
+@pytest.mark.soak
 def test_reloaded_loaders_are_sharded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.loop.member.FIRST_STEP_S", 0.0)  # the peer never makes a step
     other, module = Module(), Module()

@@ -109,6 +109,7 @@ def test_moving_average_begins_at_the_runs_step_and_ends_equal(tmp_path: Path, m
     assert first.model.training_step(X) < 0.05
 
 
+@pytest.mark.soak
 def test_stochastic_weight_averages_end_equal(tmp_path: Path) -> None:
     first, second = fit_pair(tmp_path, lambda: [pl.callbacks.StochasticWeightAveraging(0.01, 2)], has_own_data=True)
     assert values(first.model.state_dict()) == values(second.model.state_dict())
