@@ -163,9 +163,9 @@ def restart(run: StepCountRun) -> None:
     run.swarm.restart("n1", timing=before.machine.timing, make_workers=run.workers)
 
 
-@pytest.mark.soak_except("crash-0.01", "crash-4.0", "join-4.0")
+@pytest.mark.soak_except("pause-4.0", "join-4.0", "crash-0.01", "restart-4.0")
 @pytest.mark.slow
-@pytest.mark.parametrize("step_s", [4.0, 0.01, pytest.param(60.0, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("step_s", [4.0, 0.01, 60.0])
 @pytest.mark.parametrize("event", [pause, join, crash, restart])
 def test_step_count_survives_pause_join_crash_and_restart(event: Callable[[StepCountRun], None], step_s: float) -> None:
     """The event occurs in the middle of the run, while steps are in progress."""

@@ -433,7 +433,7 @@ def test_slow_node_finishes_with_the_others() -> None:
     [
         (4, 1_250),
         pytest.param(16, 1_700, marks=pytest.mark.slow),
-        pytest.param(64, 2_050, marks=pytest.mark.soak),
+        pytest.param(64, 1_850, marks=pytest.mark.soak),
     ],
 )
 def test_control_traffic_hardly_grows_with_the_swarm(count: int, bytes_per_s_max: int) -> None:
@@ -443,7 +443,8 @@ def test_control_traffic_hardly_grows_with_the_swarm(count: int, bytes_per_s_max
     for number in range(count):
         swarm.add(f"n{number}", (f"n{number // 2}",) if number else (), timing=Timing(step_s=0.02))
     assert swarm.run(120, swarm.views_agree), describe_swarm(swarm)
-    swarm.run(60)  # until gossip about the joins has died down
+    # Until gossip about the joins has died down. Each member is news twice: when it joins, and when it has the model.
+    swarm.run(max(60, 2 * count))
     before = sum(_membership_bytes(node) for node in swarm.alive())
     swarm.run(10)
     per_node_and_second = (sum(_membership_bytes(node) for node in swarm.alive()) - before) / count / 10

@@ -131,8 +131,7 @@ def test_two_nodes_with_crossing_offers_do_not_diverge() -> None:
 
 
 @pytest.mark.soak
-# With each of these seeds, lost fragments delay a newcomer.
-@pytest.mark.parametrize("seed", [4, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (5, 10))])
+@pytest.mark.parametrize("seed", [4, 5, 10])  # with each, lost fragments delay a newcomer
 def test_late_newcomer_matches_accuracy_despite_payload_loss(seed: int) -> None:
     """One payload in five is lost. The newcomer joins at half time and catches up by downloading the model."""
     run = TrainingSwarm(seed, partition="iid", network=NetworkModel(delay_s=0.02, jitter_s=0.01, loss=0.2))
