@@ -29,7 +29,7 @@ CORES := $$(getconf _NPROCESSORS_ONLN)
 # One worker more than there are cores, since tests with real processes wait for half of their time.
 WORKERS := -n $$(($(CORES) + 1))
 # tests/torch has only slow tests, and importing it takes as long as importing all others.
-FAST := $(WORKERS) --dist worksteal --ignore tests/torch
+FAST := $(WORKERS) --dist worksteal -rfEs --ignore tests/torch
 # Tests that share an expensive fixture (xdist_group) go to the same worker. They start in the order of tests/conftest.py.
 SLOW := $(WORKERS) --dist loadgroup --no-loadscope-reorder -rfEs --durations=12 --durations-min=30
 CHECKED := "(slow or root) and not soak"

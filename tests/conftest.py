@@ -67,8 +67,10 @@ def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
     """Apply `soak_except` to a function's cases. An unknown id is an error, since CI would lose that case."""
     cases = yield
     if isinstance(cases, list) and cases and (marker := cases[0].get_closest_marker("soak_except")):
-        if unknown := set(marker.args) - {case.callspec.id for case in cases}:
-            pytest.fail(f"soak_except of {cases[0].originalname} names no such cases: {sorted(unknown)}", pytrace=False)
+        ids = [case.callspec.id for case in cases if hasattr(case, "callspec")]
+        if not marker.args or not set(marker.args) <= set(ids):
+            advice = f"expected some of its cases' ids, {ids}; the marker soak moves a whole test"
+            pytest.fail(f"{cases[0].originalname} has soak_except{marker.args}: {advice}", pytrace=False)
         for case in cases:
             if case.callspec.id not in marker.args:
                 case.add_marker(pytest.mark.soak)
