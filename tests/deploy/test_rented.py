@@ -236,6 +236,7 @@ def test_machine_type_decides_gpus_image_and_disk(cloud: str, kind: str, gpus: s
     assert system.expects_driver == (rental.has_gpus and not system.warning)
 
 
+@pytest.mark.slow  # make test installs no moto
 def test_gpu_counts_on_aws_match_the_mocks_copy_of_the_catalogue() -> None:
     catalogue = pytest.importorskip("moto.ec2.models.instance_types").INSTANCE_TYPES
     for kind, description in catalogue.items():
